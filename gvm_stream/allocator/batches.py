@@ -23,6 +23,7 @@ from gvm_stream.allocator.costs import Costs, check_costs, check_prompt_tokens
 from gvm_stream.allocator.estimates.features import Features
 from gvm_stream.allocator.monitoring.logged import logged_metrics
 from gvm_stream.allocator.monitoring.monitor import Monitor
+from gvm_stream.allocator.monitoring.reward_watch import RewardWatch
 from gvm_stream.allocator.open_group import PlannedGroup
 from gvm_stream.allocator.outcome_check import check_arrays, check_some_prompts
 from gvm_stream.allocator.planner import GroupPlanner
@@ -131,6 +132,7 @@ class BatchAllocator:
         """Positions of the most recent candidates. `select` without a count ranks new candidates against them."""
         self._weights: dict[int, float] = {}
         """Importance weight of each prompt from when it was last selected; only with `unbiased`."""
+        self._watch = RewardWatch()
         self._begin()
         self.set_costs(costs)
 
@@ -319,6 +321,7 @@ class BatchAllocator:
             different, starts = np.unique(of[order], return_index=True)
             groups = dict(zip(different.tolist(), np.split(order, starts)[1:], strict=True))
             rollouts = _Rollouts(reward, length, succeeded, grad_sq_norm, sampled)
+            self._watch.observe(succeeded[~np.isnan(reward)])
             learn = self._learn_by_rule if self._adaptive else self._learn
             for rows, (weight, coefficients) in zip(groups.values(), learn(groups, rollouts), strict=True):
                 if len(scored := rows[~np.isnan(reward[rows])]):

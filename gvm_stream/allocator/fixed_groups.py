@@ -29,6 +29,7 @@ from gvm_stream.allocator.budget import AnyBudget, Rollouts
 from gvm_stream.allocator.costs import Costs
 from gvm_stream.allocator.estimates.features import Features
 from gvm_stream.allocator.monitoring.logged import logged_metrics
+from gvm_stream.allocator.monitoring.reward_watch import RewardWatch
 from gvm_stream.allocator.online import OnlineAllocator
 from gvm_stream.allocator.outcome_check import check_arrays
 from gvm_stream.allocator.policies import Policy, PromptStats
@@ -118,6 +119,9 @@ class FixedGroups:
         self.allocator.add(prompts)
         self._sampling: deque[tuple[int, list[WorkItem]]] = deque()
         """(policy version, work items) of the steps that are not finished, group by group."""
+        self._waiting: tuple[list[WorkItem], Floats, Ints] | None = None
+        """Work items, rewards and tokens of a finished step that waits for its gradient norms."""
+        self._watch = RewardWatch()
 
     def describe(self, prompts: Sequence[PromptId], features: Features) -> None:
         """Set the features of prompts, as `OnlineAllocator.describe` does.
@@ -147,6 +151,7 @@ class FixedGroups:
         Raises:
             ValueError: If too many steps are unfinished, or if retired and quarantined prompts leave too few.
         """
+        self.commit()
         allocator = self.allocator
         if len(self._sampling) > allocator.settings.max_lag:
             raise ValueError(f"{len(self._sampling)} steps are unfinished, max_lag = {allocator.settings.max_lag}")
@@ -163,7 +168,14 @@ class FixedGroups:
         return [item.prompt for item in items[:: self.n]]
 
     def finish(
-        self, rewards: Floats, tokens: Ints, *, entropies: Floats | None = None, successes: ArrayLike | None = None
+        self,
+        rewards: Floats,
+        tokens: Ints,
+        *,
+        entropies: Floats | None = None,
+        successes: ArrayLike | None = None,
+        grad_sq_norms: Floats | None = None,
+        commit: bool = True,
     ) -> Finished:
         """Learn from the rollouts of the oldest unfinished step.
 
@@ -173,6 +185,9 @@ class FixedGroups:
             entropies: Means of -log pi over the tokens of a response, [B, n], for the policies that choose prompts by
                 them.
             successes: Which rollouts are right, [B, n], if `Settings.success_threshold` does not say so.
+            grad_sq_norms: Squared gradient norms, [B, n], in any unit that stays the same. Without them, lengths
+                stand in.
+            commit: False if the norms are known only after the training step. Then call `commit`.
 
         Returns:
             Advantages [B, n] and loss weights [B]. Use one of the two.
@@ -185,23 +200,33 @@ class FixedGroups:
             raise ValueError("there is no step to finish")
         shape = (self.groups_per_step, self.n)
         allocator = self.allocator
-        check_arrays(shape, allocator.settings.reward_range, rewards, tokens, entropies=entropies)
-        known = [None] * rewards.size if entropies is None else entropies.astype(np.float64).ravel().tolist()
-        won = allocator.settings.succeeded(rewards, successes).ravel().tolist()
+        check_arrays(
+            shape, allocator.settings.reward_range, rewards, tokens, entropies=entropies, grad_sq_norms=grad_sq_norms
+        )
+        won = allocator.settings.succeeded(rewards, successes)
         if entropies is None and allocator.settings.capabilities.needs_entropies:
             policy = allocator.settings.policy
             warnings.warn(f"policy {policy!r} ranks prompts by entropy, but gets no entropies", stacklevel=2)
+        self.commit()
+        self._watch.observe(won[~np.isnan(rewards)])
         version, items = self._sampling.popleft()
-        for item, reward, length, entropy, success in zip(
-            items, rewards.astype(np.float64).ravel().tolist(), tokens.ravel().tolist(), known, won, strict=True
-        ):
+        unknown = [None] * len(items)
+        known = (unknown if one is None else one.astype(float).ravel().tolist() for one in (entropies, grad_sq_norms))
+        columns = (one.ravel().tolist() for one in (rewards.astype(float), tokens, won))
+        for item, reward, length, success, entropy, norm in zip(items, *columns, *known, strict=True):
             allocator.tell(
                 item.rollout_id,
                 item.attempt,
                 Unscorable(reason="no reward", tokens=length, seconds=0.0)
                 if np.isnan(reward)
                 else Scored(
-                    reward=reward, tokens=length, seconds=0.0, oldest_version=version, entropy=entropy, success=success
+                    reward=reward,
+                    tokens=length,
+                    seconds=0.0,
+                    oldest_version=version,
+                    entropy=entropy,
+                    success=success,
+                    grad_sq_norm=norm,
                 ),
             )
         step = items[0].step
@@ -212,11 +237,34 @@ class FixedGroups:
         weight_of = {group.group: mean_groups * group.weight / groups_of[group.group] for group in closed}
         scale = mean_groups * self.n
         advantage_of = {m.rollout_id: scale * group.weight * m.coefficient for group in closed for m in group.members}
-        allocator.commit(step, allocator.committed_steps + 1, {Disposition.TRAINED: advantage_of})
+        self._waiting = items, rewards.copy(), tokens
+        if commit:
+            self.commit()
         return Finished(
             np.array([advantage_of.get(item.rollout_id, 0.0) for item in items]).reshape(shape),
             np.array([weight_of.get(item.group, 0.0) for item in items[:: self.n]]),
         )
+
+    def commit(self, grad_sq_norms: Floats | None = None) -> None:
+        """Complete a step that was finished with `commit=False`, if there is one. Do so before `state_dict`.
+
+        Args:
+            grad_sq_norms: Squared gradient norms of its rollouts, [B, n], if they are known.
+
+        Raises:
+            ValueError: For another shape, or a norm that is not a finite number of at least 0.
+        """
+        if not self._waiting:
+            return
+        (items, rewards, tokens), allocator = self._waiting, self.allocator
+        scored = {items[i].rollout_id: i for i in np.flatnonzero(~np.isnan(rewards.ravel())).tolist()}
+        if grad_sq_norms is not None:
+            check_arrays(rewards.shape, None, rewards, tokens, grad_sq_norms=grad_sq_norms)
+            for rollout_id, i in scored.items():
+                allocator.observe_grad_sq_norm(rollout_id, float(grad_sq_norms.flat[i]))
+        trained = [member.rollout_id for group in allocator.batch(items[0].step) or () for member in group.members]
+        allocator.commit(items[0].step, allocator.committed_steps + 1, {Disposition.TRAINED: trained})
+        self._waiting = None
 
     def metrics(self) -> dict[str, float]:
         """Return named figures for a trainer's logs: group sizes, prompts by their state, and the measured gain."""
@@ -238,6 +286,7 @@ class FixedGroups:
         self.allocator.load_state_dict(state)
         self.allocator.redo_uncommitted()
         self._sampling.clear()
+        self._waiting = None
 
 
 def _rounded(settings: Settings, n: int, groups: int) -> Settings:

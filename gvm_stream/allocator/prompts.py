@@ -36,6 +36,7 @@ class Prompts:
         """Maps positions to the policy version at which the prompt was retired, oldest first."""
         self.shuffle = True
         """True to shuffle every epoch; False to keep the order in which the prompts were added."""
+        self._offered: Ints | None = None
         self._epoch = 0
         self._order: Ints = np.zeros(0, np.int64)
         self._cursor = 0
@@ -70,6 +71,23 @@ class Prompts:
         if window < 1:
             raise ValueError(f"window = {window} must be at least 1")
         self._source, self._window = islice(source, self._drawn, None), window
+
+    def offer(self, positions: Ints) -> None:
+        """Sample only these prompts from now on. Unless they are those of the present epoch, a new one begins, and no
+        prompt is retired any more. This is not part of the state, and needs equal frequencies."""
+        self._offered = positions
+        if not np.array_equal(np.sort(positions), np.sort(self._order)):
+            self._order, self._cursor = self._order[:0], 0
+            self.retired.clear()
+
+    @property
+    def pool_size(self) -> int:
+        """Number of prompts that an epoch consists of, whether usable or not."""
+        return len(self.ids if self._offered is None else self._offered)
+
+    def in_pool(self, indices: Ints) -> Ints:
+        """Return the positions of the prompts with these indices, which are below `pool_size`."""
+        return indices if self._offered is None else self._offered[indices]
 
     def next(
         self, count: int, version: int, busy: Callable[[int], bool], exclude: frozenset[int] = frozenset()
@@ -109,14 +127,14 @@ class Prompts:
             return self._sampler.coming(self.usable(), max_prompts)
         order = self._order[self._cursor : self._cursor + max_prompts]
         if len(order) < max_prompts // 8 or self._source is not None:
-            whole = self._order if len(self._order) == len(self.ids) else np.arange(min(len(self.ids), max_prompts))
-            order = whole[:max_prompts]
+            first = np.arange(min(self.pool_size, max_prompts))
+            order = self._order[first] if len(self._order) == self.pool_size else self.in_pool(first)
         return order[[self._is_usable(position) for position in order.tolist()]]
 
     def usable(self) -> Ints:
-        usable = np.ones(len(self.ids), np.bool_)
+        usable, pool = np.ones(len(self.ids), np.bool_), self.in_pool(np.arange(self.pool_size))
         usable[[*self.quarantined, *self.retired]] = False
-        return np.flatnonzero(usable)
+        return pool[usable[pool]]
 
     @property
     def exhausted(self) -> bool:
@@ -133,16 +151,16 @@ class Prompts:
 
     @property
     def num_usable(self) -> int:
-        return len(self.ids) - len(self.quarantined) - len(self.retired)
+        return self.pool_size - len(self.quarantined) - len(self.retired)
 
     def _is_usable(self, position: int) -> bool:
         return position not in self.quarantined and position not in self.retired
 
     def _readmit(self, version: int) -> None:
-        self.retirement.readmit(self.retired, version, len(self.ids) - len(self.quarantined))
+        self.retirement.readmit(self.retired, version, self.pool_size - len(self.quarantined))
 
     def _begin_epoch(self, taken: set[int]) -> None:
-        order = np.arange(len(self.ids))
+        order = self.in_pool(np.arange(self.pool_size))
         if self.shuffle:
             np.random.default_rng((self._seed, self._epoch)).shuffle(order)
         if taken:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import warnings
 from dataclasses import replace
-from functools import cached_property
+from functools import cache, cached_property, partial
 from typing import Any, Literal
 
 import msgspec
@@ -31,6 +31,12 @@ class _NotGiven(int):
     """A default that can be told from the same number given by the caller."""
 
 
+@cache
+def _default_budget(rollouts: float) -> Rollouts:
+    """Return the one object by which a budget of this size is known not to be given."""
+    return Rollouts(rollouts=float(rollouts))
+
+
 class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     """Settings of `OnlineAllocator`, `BatchAllocator` and `FixedGroups`.
 
@@ -53,7 +59,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         coefficient: Gradient estimator of a prompt, which sets the variance to minimise and the coefficients of the
             rollouts.
         objective: How prompts are weighted by their acceptance rates: `Own`, `Mean`, `Log` or `Power`.
-        budget: What a batch may spend: `Rollouts`, `Tokens`, `Variance` or `Price`.
+        budget: What a batch may spend: `Rollouts`, `Tokens`, `Variance` or `Price`. The default is 8 rollouts for
+            a prompt, but at least `min_rollouts`, and under `adaptive` at most `max_rollouts`.
         prompts_per_step: Number of prompts sampled in a training batch, unless the policy chooses that number.
         min_rollouts: Smallest group size. It is at least 2 with `rloo`, whose baseline needs a second rollout, except
             under `adaptive`, where the default is 1.
@@ -108,8 +115,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     design: Design | None = None
     coefficient: Coefficient = "rloo"
     objective: Objective = Own()
-    budget: AnyBudget = Rollouts(rollouts=8.0)
-    prompts_per_step: int = 32
+    budget: AnyBudget = _default_budget(8.0)
+    prompts_per_step: int = _NotGiven(32)
     min_rollouts: int = _NotGiven(2)
     max_rollouts: int = _NotGiven(budgets.MAX_ROLLOUTS)
     keep: int | None = None
@@ -137,17 +144,32 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
     def __post_init__(self) -> None:
         largest, (low, high) = budgets.MAX_ROLLOUTS, budgets.TARGET_RANGE
+        defaults = {name for name in self.__struct_fields__ if isinstance(getattr(self, name), _NotGiven)}
+        if isinstance(self.budget, Rollouts) and self.budget is _default_budget(self.budget.rollouts):
+            defaults.add("budget")
+            size = float(max(min(8, self.max_rollouts) if self.policy == "adaptive" else 8, self.min_rollouts, 1))
+            msgspec.structs.force_setattr(self, "budget", _default_budget(size))
+            largest = math.ceil(largest / size) * int(size)  # whole groups fit
+        self.__dict__["defaults"] = defaults
         if (target := self.variance_target) is not None:
             if type(target) is bool or not (is_amount(target) and low <= target <= high):
                 raise ValueError(f"variance_target = {target!r:.40} must be a number from {low:g} to {high:g}")
             budgets.check(self.budget)
             msgspec.structs.force_setattr(self, "variance_target", float(target))
             largest = budgets.max_rollouts_for(self.budget.rollouts, target)
-        if isinstance(self.min_rollouts, _NotGiven):
-            msgspec.structs.force_setattr(self, "min_rollouts", 1 if self.policy == "adaptive" else 2)
-        if isinstance(self.max_rollouts, _NotGiven):
-            msgspec.structs.force_setattr(self, "max_rollouts", largest)
+        fewest = 1 if self.policy == "adaptive" else 2
+        for name, value in (("prompts_per_step", 32), ("min_rollouts", fewest), ("max_rollouts", largest)):
+            if name in defaults:
+                msgspec.structs.force_setattr(self, name, value)
         self.check()
+
+    def __copy__(self) -> Settings:
+        return self
+
+    def __reduce__(self) -> tuple[partial[Settings], tuple[()]]:
+        """A copy leaves the same settings to their defaults."""
+        given = {name: value for name, value in msgspec.structs.asdict(self).items() if is_given(self, name)}
+        return partial(type(self), **given), ()
 
     def check(self) -> None:
         budgets.check(self.budget)
@@ -308,6 +330,12 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
             max_tokens=self.max_tokens,
             learned=self.learns,
         )
+
+
+def is_given(settings: Settings, name: str) -> bool:
+    """Return False if the caller has left out `budget`, `prompts_per_step`, `min_rollouts` or `max_rollouts`, so that
+    a trainer may choose it. A value that equals the default counts as given."""
+    return name not in settings.__dict__.get("defaults", ())
 
 
 def policy_in_words(settings: Settings) -> str:

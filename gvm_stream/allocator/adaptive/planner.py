@@ -197,8 +197,8 @@ class AdaptivePlanner(GroupPlanner):
 
     def expect_gain(self, prompts: Prompts, version: int) -> None:
         """Predict the curriculum's gain from the estimates, which show it long before it can be measured."""
-        if self.policy.curriculum and (size := len(prompts.ids)):
-            sample = self._rng(0, 6).choice(size, min(size, PRIOR_SAMPLE), replace=False)
+        if self.policy.curriculum and (size := prompts.pool_size):
+            sample = prompts.in_pool(self._rng(0, 6).choice(size, min(size, PRIOR_SAMPLE), replace=False))
             stats = self._without_odd_rewards(self.prompt_stats(sample, version))
             preferences = self.policy.preferences(stats, prompts.strata.of(sample)[0])
             self.feedback.curriculum.expected = expected_gain(stats, preferences)

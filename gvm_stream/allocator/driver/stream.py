@@ -15,9 +15,11 @@ from typing import TYPE_CHECKING, Self
 
 import anyio
 import anyio.lowlevel
+import numpy as np
 
 from gvm_stream.allocator.driver.caller import Returned, RolloutCaller, RolloutFunction
 from gvm_stream.allocator.driver.records import TrainingBatch, WeightedRollout, outcome_of
+from gvm_stream.allocator.monitoring.reward_watch import RewardWatch
 from gvm_stream.allocator.online import OnlineAllocator
 from gvm_stream.allocator.types import Cancelled, ClosedGroup, Disposition, Outcome, WorkItem
 from gvm_stream.errors import DeadEngineError
@@ -125,6 +127,7 @@ class BatchStream:
         """Responses that may be trained on, by rollout id."""
         self._training: TrainingBatch | None = None
         self._error: Exception | None = None
+        self._watch = RewardWatch()
         self._changed = anyio.Event()
         self._reading = anyio.ResourceGuard("reading from")
 
@@ -176,6 +179,7 @@ class BatchStream:
         raise self._error
 
     def _assemble(self, step: int, groups: tuple[ClosedGroup, ...]) -> TrainingBatch:
+        self._watch.observe(np.array([member.accepted for group in groups for member in group.members], bool))
         prompts = self._allocator.prompts_in(step)
         rollouts = tuple(
             WeightedRollout(

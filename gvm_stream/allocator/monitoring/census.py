@@ -10,6 +10,7 @@ import numpy as np
 from gvm_stream.allocator.arrays import Ints
 from gvm_stream.allocator.monitoring.sampling import BatchSampling
 from gvm_stream.allocator.planner import GroupPlanner
+from gvm_stream.allocator.prompts import Prompts
 from gvm_stream.allocator.selection.states import STATES
 
 MAX_COUNTED = 8192
@@ -34,8 +35,9 @@ class Census(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Tokens of the newest committed batch, by the state of their prompts after it."""
 
 
-def count_states(planner: GroupPlanner, size: int, version: int) -> dict[str, int]:
-    states = planner.states(counted(size), version)
+def count_states(planner: GroupPlanner, prompts: Prompts, version: int) -> dict[str, int]:
+    size = prompts.pool_size
+    states = planner.states(prompts.in_pool(counted(size)), version)
     ends = np.rint(np.bincount(states, minlength=len(STATES)).cumsum() * size / max(len(states), 1))
     return dict(zip(STATES, np.diff(ends, prepend=0).astype(int).tolist(), strict=True))
 

@@ -112,7 +112,7 @@ class Monitor:
 
     def census(self, version: int) -> Census:
         return Census(
-            prompts=count_states(self._planner, len(self._prompts.ids), version),
+            prompts=count_states(self._planner, self._prompts, version),
             skipped_tokens={state: round(tokens) for state, tokens in self._planner.draw.skipped_tokens.items()},
             calibration_error=self.calibration.error(),
             variance=None if math.isnan(self.variance) else self.variance,
