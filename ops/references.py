@@ -202,7 +202,7 @@ def definition(module: str, name: str) -> tuple[ast.stmt, str]:
     for found, node, docstring in statements(source(module).body):
         if found == name:
             return node, docstring
-    for node in source(module).body:
+    for node in ast.walk(source(module)):
         for alias in node.names if isinstance(node, ast.ImportFrom) else ():
             if (alias.asname or alias.name) == name:
                 return definition(node.module, alias.name)

@@ -47,9 +47,9 @@ FAULTS = [
     ),
     Fault("forks/become.py", "        random.seed()", "        pass", "forks/test_fork_server.py"),
     Fault(
-        "integrations/trl.py",
-        "self.num_iterations * self.args.steps_per_generation",
-        "self.args.steps_per_generation",
+        "integrations/trl_trainer.py",
+        '"num_generations", self._rows.repeats',
+        '"num_generations", self.num_generations',
         "integrations/test_trl.py",
     ),
     Fault("learner/distributed.py", "divide_factor(1.0)", "divide_factor(2.0)", "learner/test_distributed.py"),

@@ -28,13 +28,14 @@ IN_PLACE: dict[str, dict[str, tuple[str, ...]]] = {
         "torch.nn:Module": ("_forward_hooks", "_forward_pre_hooks"),
         "transformers:PreTrainedConfig": ("_name_or_path",),
     },
-    "integrations/trl.py": {
+    "integrations/trl.py": {"trl:GRPOTrainer": ("_set_signature_columns_if_needed", "_signature_columns")},
+    "integrations/trl_trainer.py": {
         "trl:GRPOTrainer": (
-            *("_get_train_sampler", "_generate_and_score_completions", "_calculate_rewards", "_logs"),
-            *("_save_checkpoint", "_inner_training_loop", "_get_output_dir", "_remove_unused_columns"),
-            *("_generate_single_turn", "_metrics"),
+            *("_generate_and_score_completions", "_calculate_rewards", "_get_per_token_logps_and_entropies"),
+            *("_logs", "_metrics"),
         ),
     },
+    "integrations/trl_hooks.py": {"trl:GRPOTrainer": ("_generate_and_score_completions", "_calculate_rewards")},
     "integrations/trl_async.py": {
         "trl:AsyncGRPOTrainer": ("_inner_training_loop", "_save_checkpoint", "_get_output_dir"),
         "trl.trainer.async_grpo_trainer:AsyncRolloutWorker": ("_loop_kwargs",),
@@ -44,6 +45,7 @@ IN_PLACE: dict[str, dict[str, tuple[str, ...]]] = {
         ),
     },
     "integrations/verl.py": {
+        "verl.single_controller.base.worker:Worker": ("_query_dispatch_info",),
         "verl.trainer.ppo.v1.replay_buffer:ReplayBuffer": (
             *("_materialize_batch", "_clear_groups", "_validate_mode_config"),
         ),

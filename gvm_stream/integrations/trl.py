@@ -6,40 +6,42 @@ Other policies keep TRL's groups, and give a prompt several of them. `AsyncGRPOT
 
 from __future__ import annotations
 
-import math
-import warnings
 from collections.abc import Sequence
+from importlib import import_module
 from inspect import signature
-from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-import numpy as np
-from msgspec import structs
-
-from gvm_stream.allocator import FixedGroups, Rollouts, Settings
-from gvm_stream.allocator.adaptive.planner import AdaptivePlanner
-from gvm_stream.allocator.arrays import Floats, Ints
-from gvm_stream.dependencies.private_names import require_overridden
-from gvm_stream.integrations.checkpoints import STATE, load_state, save_state
-from gvm_stream.integrations.features import prompt_features
+from gvm_stream.allocator import Settings
+from gvm_stream.integrations.checkpoints import STATE
 from gvm_stream.integrations.success import Success
-from gvm_stream.integrations.trl_advantages import normalize_then_sum, sum_then_normalize, summed, with_common_scale
-from gvm_stream.integrations.versions import check
+from gvm_stream.integrations.versions import TRL, check
 
-check("trl", "1.20", "1.21")
+check("trl", *TRL)
 
-import torch  # noqa: E402
 import trl  # noqa: E402
-from accelerate.utils import gather  # noqa: E402
 from datasets import Dataset  # noqa: E402
-from trl.trainer.utils import RepeatSampler, get_config_model_id  # noqa: E402
 
-from gvm_stream.integrations.trl_async import OF_BATCH, AsyncGRPOTrainer, named_settings  # noqa: E402
+from gvm_stream.integrations.trl_hooks import check_hooks, check_unsloth_variables  # noqa: E402
+from gvm_stream.integrations.trl_rows import Rows  # noqa: E402
+from gvm_stream.integrations.trl_settings import batch_settings, default_args, named_settings  # noqa: E402
+from gvm_stream.integrations.trl_trainer import AllocatingTrainer  # noqa: E402
 
-__all__ = ["STATE", "AsyncGRPOTrainer", "GRPOTrainer"]
+if TYPE_CHECKING:
+    from gvm_stream.integrations.trl_async import AsyncGRPOTrainer as AsyncGRPOTrainer
+
+__all__ = ["STATE", "GRPOTrainer"]
+if "AsyncGRPOTrainer" in dir(trl):
+    __all__ += ["AsyncGRPOTrainer"]
 
 
-class GRPOTrainer(trl.GRPOTrainer):
+def __getattr__(name: str) -> Any:
+    """Import the asynchronous trainer only when it is asked for, because older releases of TRL have none."""
+    if name != "AsyncGRPOTrainer":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return import_module("gvm_stream.integrations.trl_async").AsyncGRPOTrainer
+
+
+class GRPOTrainer(AllocatingTrainer):
     """TRL's `GRPOTrainer`, with an allocator that gives the rollouts to the prompts that need them.
 
     Example:
@@ -62,7 +64,8 @@ class GRPOTrainer(trl.GRPOTrainer):
     ```
 
     TRL's data loader sets the pace of steps and epochs. Its rows are replaced by the allocator's just before they are
-    sampled. Every process has the same allocator, which is told the rewards of all processes.
+    sampled: by any of a shuffled data set, or else by those that it has delivered last. Every process has the same
+    allocator, which is told the rewards of all processes.
 
     Args:
         model: A hub name, a folder or a loaded model, as in TRL.
@@ -80,6 +83,7 @@ class GRPOTrainer(trl.GRPOTrainer):
 
     Raises:
         ValueError: For options that do not fit the allocation.
+        ImportError: If the installed TRL lacks what this class overrides, or Unsloth was imported after it.
     """
 
     def __init__(
@@ -94,170 +98,20 @@ class GRPOTrainer(trl.GRPOTrainer):
         success: str | None = None,
         **options: Any,
     ) -> None:
+        check_hooks(AllocatingTrainer)
+        check_unsloth_variables()
         allocation = named_settings(allocation)
-        args = args or _default_args(model, allocation or Settings(min_rollouts=4))
-        given = signature(super().__init__).bind(model, reward_funcs, args, train_dataset, *more, **options).arguments
-        self._settings = settings = _settings(args, allocation)
-        self._adaptive, n = settings.capabilities.meets_target, args.num_generations
-        whole_groups = not self._adaptive or given.get("rollout_func") or not settings.min_rollouts % n
-        if not isinstance(train_dataset, Dataset):
-            raise ValueError(
-                f"train_dataset is of type {type(train_dataset).__name__}, expected a datasets.Dataset, whose rows the "
-                "allocator can come back to; Dataset.from_list(list(stream.take(n))) makes one of a stream"
-            )
-        if len(train_dataset) < settings.prompts_per_step:
-            raise ValueError(
-                f"train_dataset has {len(train_dataset)} rows, expected at least the {settings.prompts_per_step} "
-                f"prompts of a batch with generation_batch_size = {args.generation_batch_size}"
-            )
-        ids = [str(i) for i in range(len(train_dataset))]
-        self._groups = FixedGroups(settings, n if whole_groups else 1, ids, seed=args.seed)
-        if isinstance(planner := self._groups.allocator.planner, AdaptivePlanner):
-            planner.leave_one_out = args.multi_objective_aggregation == "normalize_then_sum"
-        self._groups.allocator.prompts.shuffle = bool(args.shuffle_dataset)
-        if settings.learns or label_columns:
-            labels = {name: train_dataset[name][:] for name in label_columns}
-            texts = [row.get("prompt", "") for row in train_dataset]  # an environment may write the prompt
-            self._groups.describe(ids, prompt_features(texts, labels))
-        super().__init__(model, reward_funcs, args, train_dataset, *more, **options)
-        self._success = Success(settings, success)
-        self._success.check(self.reward_func_names)
-        self._dataset = self._remove_unused_columns(self.train_dataset)
-        self._planned: list[int] = []
-        """Row of each rollout of the generation batch that has no rewards yet."""
-
-    def _get_train_sampler(self, dataset: Dataset | None = None) -> RepeatSampler:
-        """Make an epoch as long as in TRL: under the adaptive rule as it is, otherwise with groups of the mean size."""
-        rollouts = self.num_generations if self._adaptive else int(self._settings.budget.rollouts)
-        prompts = self.args.generation_batch_size // rollouts
-        repeats = self.num_iterations * self.args.steps_per_generation
-        return RepeatSampler(self._dataset, rollouts, prompts, repeats, shuffle=False)
-
-    def _generate_and_score_completions(self, inputs: Any) -> Any:
-        if not self.model.training:
-            return super()._generate_and_score_completions(inputs)
-        self._planned = self._planned or [int(row) for row in self._groups.step() for _ in range(self._groups.n)]
-        first = self.accelerator.process_index * len(inputs)
-        mine = slice(first, first + len(inputs))
-        output = super()._generate_and_score_completions([self._dataset[row] for row in self._planned[mine]])
-        output["advantages"] = output["advantages"].new_tensor(self._advantages[mine])
-        self._logs["advantages"].extend(self._advantages.tolist())  # it holds one batch, so TRL's drop out
-        metrics = self._metrics["train"]
-        if self._adaptive:  # TRL's figure is of rollouts that it takes for groups
-            metrics["frac_reward_zero_std"][-1] = float(np.mean(self._advantages == 0))
-        for name, value in self._groups.metrics().items():
-            metrics[name] = [*metrics[name], value] if name.startswith(OF_BATCH) else [value]
-        return output
-
-    def _generate_single_turn(self, *args: Any, **options: Any) -> Any:
-        """A vLLM server is sent only the first of `num_generations` prompts."""
-        call = signature(super()._generate_single_turn).bind(*args, **options)
-        if self.model.training:
-            call.arguments["num_generations"] = min(call.arguments["num_generations"], self._groups.n)
-        return super()._generate_single_turn(*call.args, **call.kwargs)
-
-    def _calculate_rewards(self, inputs: Any, prompts: Any, completions: Any, completion_ids: Any) -> Any:
-        rewards = super()._calculate_rewards(inputs, prompts, completions, completion_ids)
-        if self.model.training:
-            tokens = gather(torch.tensor([len(ids) for ids in completion_ids], device=rewards.device))
-            self._advantages = self._finish(rewards.cpu().double().numpy().T, tokens.cpu().numpy())
-        return rewards
-
-    def _finish(self, parts: Floats, tokens: Ints) -> Floats:
-        """Tell the allocator the rewards [F, N] of all functions, and return the advantages [N]."""
-        weights, shape = self.reward_weights.cpu().double().numpy(), (-1, self._groups.n)
-        rewards = summed(parts, weights)
-        won = self._success.of(rewards, dict(zip(self.reward_func_names, parts, strict=True)))
-        finished = self._groups.finish(rewards.reshape(shape), tokens.reshape(shape), successes=won.reshape(shape))
-        prompts, self._planned = np.unique(self._planned, return_inverse=True)[1], []
-        if self._settings.coefficient != "rloo":
-            return finished.advantages.ravel()
-        if self.multi_objective_aggregation == "normalize_then_sum":
-            return finished.weights.repeat(self._groups.n) * normalize_then_sum(parts, weights, prompts)
-        if self._adaptive:
-            gap = self._groups.allocator.planner.recent_rewards.usual().gap
-            return with_common_scale(finished.advantages.ravel(), rewards, gap, self.scale_rewards)
-        return sum_then_normalize(finished.advantages.ravel(), rewards, prompts, self.scale_rewards)
-
-    def _save_checkpoint(self, model: Any, trial: Any) -> None:
-        if self.args.should_save:
-            folder = Path(self._get_output_dir(trial), f"checkpoint-{self.state.global_step}")
-            save_state(folder, self._groups.state_dict())
-        super()._save_checkpoint(model, trial)
-
-    def _inner_training_loop(self, *args: Any, **options: Any) -> Any:
-        if state := load_state(folder := options.get("resume_from_checkpoint")):
-            if (rows := len(state["roster"]["ids"])) != len(self._dataset):
-                raise ValueError(
-                    f"train_dataset has {len(self._dataset)} rows, expected the {rows} of {folder}: delete its file "
-                    f"{STATE} to let the allocator start over"
-                )
-            self._groups.load_state_dict(state)
-            self._planned = []
-        return super()._inner_training_loop(*args, **options)
-
-
-def _default_args(model: Any, settings: Settings) -> trl.GRPOConfig:
-    """Return TRL's defaults, but with 8 prompts for each process in a batch: its one prompt leaves no choice."""
-    name = model if isinstance(model, str) else get_config_model_id(model.config)
-    return trl.GRPOConfig(
-        f"{Path(name).name}-GRPO",
-        num_generations=trl.GRPOConfig.num_generations if settings.policy == "adaptive" else settings.min_rollouts,
-        gradient_accumulation_steps=int(settings.budget.rollouts),
-    )
-
-
-def _settings(args: trl.GRPOConfig, allocation: Settings | None) -> Settings:
-    n = args.num_generations
-    settings = allocation or Settings(budget=Rollouts(rollouts=2 * n), min_rollouts=n, max_rollouts=8 * n)
-    if settings.capabilities.meets_target:
-        settings = _for_batch(settings, args)
-    prompts, rest = divmod(args.generation_batch_size, settings.budget.rollouts)
-    if settings.capabilities.meets_target:
-        prompts = settings.prompts_per_step
-    elif rest or not prompts:
-        raise ValueError(
-            f"{args.generation_batch_size} completions do not make prompts of {settings.budget.rollouts:g}: "
-            "generation_batch_size (per_device_train_batch_size x steps_per_generation x processes) must be a multiple "
-            "of allocation.budget.rollouts, by default 2 x num_generations"
-        )
-    if settings.steps is not None:
-        raise ValueError(f"allocation.steps = {settings.steps}, expected None: max_steps of GRPOConfig ends the run")
-    if args.multi_objective_aggregation == "normalize_then_sum" and (settings.coefficient != "rloo" or settings.keep):
-        raise ValueError(
-            'multi_objective_aggregation = "normalize_then_sum" needs allocation.coefficient = "rloo" and '
-            f'allocation.keep = None, not "{settings.coefficient}" and {settings.keep}'
-        )
-    if settings.coefficient != "rloo" and args.scale_rewards != "none":
-        problem = (
-            f'scale_rewards = "{args.scale_rewards}" has no effect with allocation.coefficient = '
-            f'"{settings.coefficient}", which sees successes only: set scale_rewards = "none"'
-        )
-        if args.scale_rewards != trl.GRPOConfig.scale_rewards:
-            raise ValueError(problem)
-        warnings.warn(problem, stacklevel=3)
-    return structs.replace(settings, prompts_per_step=int(prompts), max_lag=1)  # a checkpoint may be a step ahead
-
-
-def _for_batch(settings: Settings, args: trl.GRPOConfig) -> Settings:
-    """Return settings of the adaptive rule for TRL's batch. It chooses the mean group size, unless that is given."""
-    given = settings.options.get("keep_size") or settings.budget != Settings().budget
-    size = settings.budget.rollouts if given else max(args.num_generations, settings.min_rollouts)
-    prompts = max(int(args.generation_batch_size / size), 1)
-    mean, own_baseline = args.generation_batch_size / prompts, args.multi_objective_aggregation == "normalize_then_sum"
-    if args.generation_batch_size < settings.min_rollouts:
-        raise ValueError(
-            f"allocation.min_rollouts = {settings.min_rollouts}, expected at most the {args.generation_batch_size} "
-            "completions of generation_batch_size"
-        )
-    return structs.replace(
-        settings,
-        options={"keep_size": bool(given)} | settings.options,
-        budget=Rollouts(rollouts=mean),
-        prompts_per_step=prompts,
-        min_rollouts=max(settings.min_rollouts, 1 + own_baseline),
-        max_rollouts=max(settings.max_rollouts, math.ceil(mean)),
-    )
-
-
-require_overridden(GRPOTrainer)
+        args = args or default_args(model, allocation or Settings(min_rollouts=4))
+        settings, n = batch_settings(args, allocation), args.num_generations
+        further = [*signature(super(AllocatingTrainer, self).__init__).parameters][4:]
+        given = dict(zip(further, more, strict=False)) | options
+        whole = not settings.capabilities.meets_target or given.get("rollout_func") or not settings.min_rollouts % n
+        rows = Rows(train_dataset, settings, n if whole else 1, args, label_columns)
+        own = settings, rows, Success(settings, success)
+        if more:
+            super().__init__(*own, model, reward_funcs, args, train_dataset, *more, **options)
+        else:  # Unsloth translates older keywords only beside the keyword `args`
+            super().__init__(*own, model, reward_funcs, args=args, train_dataset=train_dataset, **options)
+        if label_columns:  # or remove_unused_columns would drop them
+            self._set_signature_columns_if_needed()
+            self._signature_columns += label_columns

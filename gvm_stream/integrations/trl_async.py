@@ -7,36 +7,30 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import fields, replace
 from inspect import signature
-from itertools import count
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from msgspec import DecodeError, msgpack, structs
+import numpy as np
+from msgspec import DecodeError, msgpack
 
-from gvm_stream.allocator import BatchAllocator, Rollouts, Settings
+from gvm_stream.allocator import BatchAllocator, Settings
+from gvm_stream.allocator.statistics.grad_norm_proxy import grad_sq_norm_proxy
 from gvm_stream.dependencies.private_names import require_overridden
 from gvm_stream.integrations.checkpoints import load_state, save_state
 from gvm_stream.integrations.features import prompt_features
 from gvm_stream.integrations.success import Success
-from gvm_stream.integrations.versions import check
+from gvm_stream.integrations.versions import TRL, check
 
-check("trl", "1.20", "1.20")
+check("trl", "1.20", TRL[1], "AsyncGRPOTrainer")
 
 import trl  # noqa: E402
+from datasets import Dataset  # noqa: E402
 from trl.trainer.async_grpo_trainer import AsyncRolloutLoop, Rollout, RolloutGroup  # noqa: E402
 from trl.trainer.utils import get_callable_name  # noqa: E402
 
-OF_BATCH = "allocation/rollouts", "allocation/token_share"
-"""Metrics of the newest batch. The others are of the whole run so far."""
-
-
-def named_settings(allocation: Settings | str | None) -> Settings | None:
-    if allocation is None or isinstance(allocation, Settings):
-        return allocation
-    if allocation != "adaptive":
-        raise ValueError(f'allocation = {allocation!r:.60}, expected "adaptive" or a gvm_stream.allocator.Settings')
-    return Settings(policy=allocation)
+from gvm_stream.integrations.row_ids import row_id, row_ids  # noqa: E402
+from gvm_stream.integrations.trl_settings import OF_BATCH, async_settings  # noqa: E402
 
 
 class Vacant:
@@ -55,12 +49,17 @@ class Loop(AsyncRolloutLoop):
         self._allocator = BatchAllocator(self.config.allocation, seed=self.config.seed, leave_one_out=True)
         """TRL drops groups with equal rewards, so the baseline must give these no advantage."""
         self._logged_version = -1
-        self._group_ids, self._left = count(), dict[int, int]()
+        self._accepted = "", 0
+        """Id and group size of the newest prompt that is to be sampled."""
+        self._prompt_of, self._left = dict[int, str](), dict[int, int]()
         self._last_row = self._sampled_epoch = -1
         self._success = Success(self.config.allocation, getattr(self.config, "success", None))
         self._success.check(self.reward_func_names)
         self._parts: dict[str, Any] = {}
         if state:
+            if "by_content" not in state and isinstance(self.dataset, Dataset):  # up to 0a835b18, ids were positions
+                known = {str(position): name for position, name in enumerate(row_ids(self.dataset))}
+                state["ids"] = [known.get(name, name) for name in state["ids"]]
             self._allocator.load_state_dict(state)
         if address:
             server = socket.create_server(address, family=socket.AF_UNIX)
@@ -68,10 +67,10 @@ class Loop(AsyncRolloutLoop):
 
     def _send_state(self, server: socket.socket) -> None:
         with server.accept()[0] as trainer, suppress(ConnectionError):
-            trainer.sendall(msgpack.encode(self._allocator.state_dict()))
+            trainer.sendall(msgpack.encode(self._allocator.state_dict() | {"by_content": True}))
 
     def filter_prompt(self, row_index: int, row: dict[str, Any], epoch: int) -> bool:
-        group, prompt, allocator = next(self._group_ids), [str(row_index)], self._allocator
+        prompt, allocator = [row_id(row)], self._allocator
         if allocator.settings.learns:
             labels = {name: [row[name]] for name in getattr(self.config, "label_columns", ())}
             allocator.describe(prompt, prompt_features([row.get("prompt", "")], labels))
@@ -79,15 +78,18 @@ class Loop(AsyncRolloutLoop):
         needed = row_index == self._last_row and epoch != self._sampled_epoch  # TRL gives up after an empty epoch
         if not len(allocator.select(prompt, 1 if needed else None)):
             return False
-        self._sampled_epoch, self._left[group] = epoch, int(allocator.sizes(prompt)[0])
+        self._sampled_epoch, self._accepted = epoch, (prompt[0], int(allocator.sizes(prompt)[0]))
         return True
 
     def _repeat_iterator(self) -> Iterator[tuple[int, int, dict[str, Any] | None]]:
         """TRL resets and scores the last environment of its pool for every place, so an empty one finds a `Vacant`."""
         newest = left = -1
         for group, row_index, row in super()._repeat_iterator():
+            if row is not None and group != newest:
+                newest, (self._prompt_of[group], left) = group, self._accepted
+                self._left[group] = left
             if row is not None and self.environment_factories:
-                newest, left = group, (left if group == newest else self._left[group]) - 1
+                left -= 1
                 pool = self._environment_pool.get(row.get("environment") if self._multi_environment else None, [])
                 pool[:] = [environment for environment in pool if not isinstance(environment, Vacant)]
                 if left < 0:
@@ -106,7 +108,9 @@ class Loop(AsyncRolloutLoop):
         columns = ((field.name, getattr(group, field.name)) for field in fields(group))
         taken: dict[str, Any] = {name: [of[i] for i in made] for name, of in columns if of and isinstance(of, list)}
         taken["reward_kwargs"] = {name: [of[i] for i in made] for name, of in group.reward_kwargs.items()}
-        return await super()._score_group(replace(group, **taken))
+        samples = await super()._score_group(replace(group, **taken))
+        del self._prompt_of[group.group_id]
+        return samples
 
     async def _calculate_rewards(self, group: RolloutGroup) -> Any:
         rewards = await super()._calculate_rewards(group)
@@ -114,9 +118,16 @@ class Loop(AsyncRolloutLoop):
         return rewards
 
     def compute_advantages(self, group: RolloutGroup) -> Any:
-        ids, tokens = [str(group.row_index)] * len(group.rewards), [len(ids) for ids in group.completions_ids]
+        ids = [self._prompt_of[group.group_id]] * len(group.rewards)
+        tokens = [len(ids) for ids in group.completions_ids]
+        norms = [  # the log-probs of tokens that are not trained on are 0
+            sum(grad_sq_norm_proxy(np.nan_to_num(np.array(one.old_log_probs, np.float32))) for one in sequences)
+            for sequences in group.completions_sequences
+        ]
         won = self._success.of(group.rewards, self._parts)
-        committed = self._allocator.commit(ids, group.rewards, tokens, successes=won, version=group.model_version)
+        committed = self._allocator.commit(
+            ids, group.rewards, tokens, grad_sq_norms=norms, successes=won, version=group.model_version
+        )
         metrics = self._allocator.metrics() if self._logged_version < group.model_version else {}
         of_run = {name: value for name, value in metrics.items() if not name.startswith(OF_BATCH)}
         self._logged_version = max(self._logged_version, group.model_version)
@@ -176,21 +187,10 @@ class AsyncGRPOTrainer(trl.AsyncGRPOTrainer):
         **options: Any,
     ) -> None:
         args = args or trl.AsyncGRPOConfig()
-        max_rollouts = args.num_generations
-        usual = {"budget": Rollouts(rollouts=max(max_rollouts / 2, 2)), "max_rollouts": max_rollouts}
-        settings = named_settings(allocation) or Settings()
-        if not isinstance(allocation, Settings):
-            settings = structs.replace(settings, **usual)
+        settings = async_settings(allocation, args.num_generations)
         if label_columns and not settings.learns:
             raise ValueError(
                 f'label_columns = {label_columns} has no effect on plain counts: set estimates = "learned"'
-            )
-        if settings.max_rollouts != Settings().max_rollouts:
-            max_rollouts = min(max_rollouts, settings.max_rollouts)
-        if settings.budget.rollouts > max_rollouts:
-            raise ValueError(
-                f"num_generations = {max_rollouts} is the greatest number of rollouts, expected at least "
-                f"allocation.budget.rollouts = {settings.budget.rollouts:g}"
             )
         given = signature(super().__init__).bind(model, reward_funcs, args, *more, **options).arguments
         if not given.get("environment_factory") and self.loop_cls.generate_one is Loop.generate_one:
@@ -199,7 +199,7 @@ class AsyncGRPOTrainer(trl.AsyncGRPOTrainer):
             functions = reward_funcs if isinstance(reward_funcs, list) else [reward_funcs]
             Success(settings, success).check([get_callable_name(function) for function in functions])
         args.label_columns, args.success = tuple(label_columns), success
-        args.allocation = structs.replace(settings, max_rollouts=max_rollouts)  # travels to the process of the loop
+        args.allocation = settings  # travels to the process of the loop
         super().__init__(model, reward_funcs, args, *more, **options)
 
     def _inner_training_loop(self, *args: Any, **options: Any) -> Any:

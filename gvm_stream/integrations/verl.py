@@ -268,7 +268,8 @@ class Learning(ReplayBuffer):
     def _materialize_batch(self, partition_id: str, uids: list[str], *args: Any, **options: Any) -> KVBatchMeta:
         if partition_id == "train":
             Run.weight_of, Run.won, advantage_of = self._commit(uids)
-            Run.advantage_of = {} if Run.allocator.leave_one_out else advantage_of
+            one_outcome = len({*Run.won.values()}) == 1  # the reward may have stopped working: ties give nothing
+            Run.advantage_of = {} if Run.allocator.leave_one_out or one_outcome else advantage_of
         return super()._materialize_batch(partition_id, uids, *args, **options)
 
     def _clear_groups(self, partition_id: str, uids: set[str], *args: Any, **options: Any) -> None:

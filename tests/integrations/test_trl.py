@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from importlib.metadata import version
 from pathlib import Path
 
 import pytest
 import torch
+from packaging.version import Version
 
 from gvm_stream.integrations import versions
 from tests.support import forks
@@ -47,6 +49,11 @@ def trainer(folder, steps, reward=right, **options):
 def python(code: str) -> str:
     """Run it in a process of its own, because TRL changes the warnings and the threads of its process."""
     return forks.output("-c", SCRIPT + code)
+
+
+def assert_passes(file: str, folder: Path) -> None:
+    options = ["-q", "-Wignore", "-p", "no:cacheprovider", f"--basetemp={folder}"]
+    assert " passed" in forks.output("-m", "pytest", *options, f"tests/support/{file}", timeout=580)
 
 
 @pytest.mark.essential
@@ -96,8 +103,16 @@ except ValueError as error:
 
 @pytest.mark.timeout(600)
 def test_the_options_of_trl_do_what_they_do_without_the_allocator(tmp_path: Path) -> None:
-    options = ["-q", "-Wignore", "-p", "no:cacheprovider", f"--basetemp={tmp_path}"]
-    assert " passed" in forks.output("-m", "pytest", *options, "tests/support/trl_options.py", timeout=580)
+    assert_passes("trl_options.py", tmp_path)
+
+
+def test_what_a_script_does_with_its_rows_takes_effect_or_is_refused(tmp_path: Path) -> None:
+    assert_passes("trl_scripts.py", tmp_path)
+
+
+@pytest.mark.skipif(Version(version("trl")) < Version("1.20"), reason="this TRL has no asynchronous trainer")
+def test_the_asynchronous_loop_allocates(tmp_path: Path) -> None:
+    assert_passes("trl_async_loop.py", tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -110,12 +125,12 @@ def test_the_options_of_trl_do_what_they_do_without_the_allocator(tmp_path: Path
 def test_a_release_without_what_is_needed_gets_one_sentence(
     monkeypatch: pytest.MonkeyPatch, found: str | None, message: str
 ) -> None:
-    def version(name: str) -> str:
+    def installed(name: str) -> str:
         if found is None:
             raise versions.PackageNotFoundError(name)
         return found
 
-    monkeypatch.setattr(versions, "version", version)
+    monkeypatch.setattr(versions, "version", installed)
     with pytest.raises(ImportError, match=message):
         versions.check("trl", "1.20", "1.20")
 
@@ -139,6 +154,7 @@ import sys
 from tests.support.trl_options import ROWS, build, mostly_dead, torch
 
 options = {"own": {"allocation": "adaptive"}, "rewards": [mostly_dead], "rows": ROWS.repeat(6), "max_steps": 6}
+options["shuffle_dataset"] = sys.argv[2] == "True"
 for resume in (None, f"{sys.argv[1]}/checkpoint-3"):
     made = build(sys.argv[1], **options, num_generations=4, save_strategy="steps", save_steps=3, ddp_backend="gloo")
     made.train(resume)
@@ -149,8 +165,9 @@ for resume in (None, f"{sys.argv[1]}/checkpoint-3"):
 
 
 @pytest.mark.long
-def test_two_processes_have_the_same_allocator_and_resume_like_a_run_that_went_on(tmp_path: Path) -> None:
-    statuses, said = forks.on_two_ranks("-c", ON_TWO, tmp_path)
+@pytest.mark.parametrize("shuffle", [True, False])
+def test_two_processes_have_the_same_allocator_and_resume_like_a_run_that_went_on(tmp_path: Path, shuffle) -> None:
+    statuses, said = forks.on_two_ranks("-c", ON_TWO, tmp_path, shuffle)
     assert statuses == [0, 0], said
     first, *others = (torch.load(path, weights_only=False) for path in sorted(tmp_path.glob("*.pt")))
     assert (len(others), len(first[2]), any(first[3])) == (3, 16, True)

@@ -64,7 +64,7 @@ if __name__ == "__main__":
             token_budget=400, use_cpu=True, bf16=False, gradient_checkpointing=False, report_to=[],
             max_concurrent_rollouts=24, max_staleness=2, disable_tqdm=True, logging_steps=1,
         )
-        rows = Dataset.from_list(questions("train.jsonl")[: 12 if steps == 3 else 11])
+        rows = Dataset.from_list(questions("train.jsonl")[:12] if steps == 3 else questions("train.jsonl")[10::-1])
         trainer = AsyncGRPOTrainer(
             str(TASK / "model"), right, arguments, train_dataset=rows,
             processing_class=AutoTokenizer.from_pretrained(TASK / "model", padding_side="left"),
@@ -92,7 +92,7 @@ def test_a_vllm_server_samples_as_many_rollouts_as_the_allocator_says(tmp_path: 
     assert len(steps) == 4
     resumed = load_state(tmp_path / "out" / "checkpoint-4")
     assert resumed is not None
-    assert "11" in resumed["ids"]  # a row that only the first run had
+    assert len(resumed["ids"]) == 12  # with a row that only the first run had
     # A group that two steps share counts in the first.
     samples, groups = (sum(step[f"batch/{of}_per_step"] for step in steps) for of in ("samples", "groups"))
     assert 2 <= samples / groups <= 7  # 4 on average, where TRL alone would have 12

@@ -2,14 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
-import queue
-import threading
-from collections import Counter
 from functools import wraps
 from inspect import signature
 from pathlib import Path
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -25,10 +20,8 @@ import torch  # noqa: E402
 import trl  # noqa: E402
 from datasets import Dataset  # noqa: E402
 from transformers import AutoTokenizer  # noqa: E402
-from trl.trainer.async_grpo_trainer import TurnRecord  # noqa: E402
 
-from gvm_stream.integrations.trl import STATE, AsyncGRPOTrainer, GRPOTrainer  # noqa: E402
-from gvm_stream.integrations.trl_async import Loop  # noqa: E402
+from gvm_stream.integrations.trl import STATE, GRPOTrainer  # noqa: E402
 
 torch.set_num_threads(1)
 
@@ -142,7 +135,7 @@ def test_a_resumed_run_allocates_like_one_that_went_on() -> None:
     resumed = build(**options)
     resumed.train("out/checkpoint-2")
     assert_same(resumed, whole)
-    with pytest.raises(ValueError, match=f"train_dataset has 8 rows, expected the 4 of .* delete its file {STATE}"):
+    with pytest.warns(UserWarning, match="train_dataset has 4 of 8 rows that the checkpoint's had not"):
         build(**options, rows=ROWS.repeat(2)).train("out/checkpoint-2")
     state = Path("out/checkpoint-2", STATE)
     state.write_bytes(state.read_bytes()[:50])
@@ -169,15 +162,16 @@ def test_the_adaptive_rule_keeps_the_steps_epochs_and_batches_of_any_configurati
     assert len(ours._logs["prompt"]) == len(plain._logs["prompt"])
 
 
-@pytest.mark.parametrize("scale_rewards", ["group", "none"])
-def test_one_argument_moves_the_rollouts_to_the_rows_with_mixed_outcomes_and_resumes(scale_rewards) -> None:
+@pytest.mark.parametrize(("scale_rewards", "shuffle"), [("group", True), ("none", True), ("group", False)])
+def test_one_argument_moves_the_rollouts_to_the_rows_with_mixed_outcomes_and_resumes(scale_rewards, shuffle) -> None:
     options = ADAPTIVE | {"rows": ROWS.repeat(4), "per_device_train_batch_size": 12, "scale_rewards": scale_rewards}
     options |= {"max_steps": 40, "save_strategy": "steps", "save_steps": 37, "learning_rate": 1e-6}
+    options |= {"shuffle_dataset": shuffle}
     (whole := build(**options)).train()
     logs = whole.state.log_history[-11:-1]
     dead = [sum(entry[f"allocation/token_share/{state}"] for state in ("solved", "hopeless")) for entry in logs]
-    assert np.mean(dead) < 0.5  # three quarters without the argument
-    assert logs[-1]["allocation/prompts/solved"] + logs[-1]["allocation/prompts/hopeless"] >= 8
+    assert np.mean(dead) < (0.5 if shuffle else 0.6)  # three quarters without the argument
+    assert logs[-1]["allocation/prompts/solved"] + logs[-1]["allocation/prompts/hopeless"] >= (8 if shuffle else 4)
     assert 0 < np.abs(whole._logs["advantages"]).max() < 20
     (resumed := build(**options)).train("out/checkpoint-37")
     assert_same(resumed, whole)
@@ -190,7 +184,7 @@ def test_a_vllm_server_gets_every_prompt_that_differs(keys, unit: int, monkeypat
 
     @wraps(generate)
     def checked(self, prompt_ids, *more):
-        n = signature(generate).bind(self, prompt_ids, *more).arguments["num_generations"]
+        n = signature(generate).bind(self, prompt_ids, *more).arguments.get("num_generations", self.num_generations)
         assert [ids for ids in prompt_ids[::n] for _ in range(n)] == prompt_ids
         repeats.append(n)
         return generate(self, prompt_ids, *more)
@@ -251,7 +245,7 @@ def test_shaped_rewards_are_allocated_and_trained_on_by_their_meaning(shape: str
     made.train()
     advantages, won = np.array(made._logs["advantages"]), np.array(made._logs["rewards"]["acc"])
     if coefficient == "rloo":
-        first = np.array([prompt == ROWS[0]["prompt"] for prompt in made._logs["prompt"]])
+        first = np.array([ROWS[0]["prompt"][0]["content"] in str(prompt) for prompt in made._logs["prompt"]])
         assert first.sum() > 4
         assert np.sign(advantages).tolist() == (first * (2 * won - 1)).tolist()
     else:
@@ -262,83 +256,3 @@ def test_shaped_rewards_are_allocated_and_trained_on_by_their_meaning(shape: str
 def test_a_guess_at_success_is_warned_of_once(recwarn) -> None:
     build().train()
     assert guesses(recwarn) == 1
-
-
-# --- the loop of the asynchronous trainer; test_trl_async.py has it with a server ---
-
-
-class Answered(Loop):
-    async def generate_one_turn(self, prompt_ids):
-        return TurnRecord(prompt_ids, [5], [-1.0])
-
-
-def looped(rewards, allocation, part=None, **options):
-    """Return the samples of the first 40 groups or so, and the loop."""
-    config = trl.AsyncGRPOConfig(use_cpu=True, bf16=False, max_concurrent_rollouts=5, score_centering=False)
-    config.allocation, config.success = allocation, part
-    samples, stop = queue.Queue(), asyncio.Event()
-    values = [SimpleNamespace(value=value) for value in (0, 2**62, 0)]
-    channels = samples, *values, threading.Event(), queue.Queue(), queue.Queue()
-
-    async def last(prompts, **_):
-        if loop._total_groups_scored >= 40:
-            stop.set()
-        return [0.0] * len(prompts)
-
-    async def run() -> None:
-        await asyncio.gather(loop._generate_loop(stop), loop._score_loop(stop))
-
-    loop = Answered(config, MODEL, ROWS, [*rewards, last], TOKENIZER, [], *channels, score_queue_maxsize=0, **options)
-    with loop._tool_pool, asyncio.Runner(loop_factory=lambda: loop._loop) as runner:
-        runner.run(run())
-    return [sample for sample in samples.queue if not isinstance(sample, int)], loop
-
-
-@pytest.mark.parametrize("shape", SHAPES)
-def test_the_asynchronous_loop_knows_a_success(shape: str, recwarn) -> None:
-    wrong, right, part, threshold = SHAPES[shape]
-    samples, _ = looped(shaped(wrong, right), Settings(coefficient="raft", success_threshold=threshold, **FOUR), part)
-    assert {(round(s.metrics["reward_trained"], 6), s.advantage > 0) for s in samples} == {
-        (wrong, False),
-        (right, True),
-    }
-    assert not guesses(recwarn)
-
-
-def test_the_asynchronous_loop_selects_by_the_adaptive_rule_and_logs_it() -> None:
-    samples, loop = looped([acc], Settings(policy="adaptive", budget=Rollouts(rollouts=4), max_rollouts=8))
-    assert {(s.metrics["reward_trained"], s.advantage > 0) for s in samples} == {(0, False), (1, True)}
-    assert len(samples) > 0.3 * loop._total_completion_tokens  # a quarter without the rule
-    logged = {name for values in loop._metrics_queue.queue for name in values}
-    assert {"allocation/rollouts/mean", "allocation/prompts/solved"} <= logged
-
-
-def test_empty_places_neither_reset_nor_score_an_environment(recwarn) -> None:
-    calls = []
-
-    class Counted:
-        def reset(self, **_):
-            calls.append("reset")
-
-        def get_reward(self):
-            calls.append("score")
-            return 2.0
-
-    samples, loop = looped([acc], Settings(**FOUR), environment_factory=Counted)
-    assert Counter(calls) == dict.fromkeys(("reset", "score"), loop._total_completion_tokens)
-    assert loop._total_completion_tokens < 0.7 * loop._total_rollouts
-    assert {sample.metrics["reward_trained"] for sample in samples} == {2.0, 3.0}
-    assert guesses(recwarn) == 1
-
-
-@pytest.mark.parametrize(
-    ("options", "named"),
-    [
-        ({}, "reward_funcs"),
-        ({"reward_funcs": acc, "success": "right"}, "success = 'right'"),
-        ({"reward_funcs": acc, "allocation": Settings(budget=Rollouts(rollouts=9))}, "num_generations = 8"),
-    ],
-)
-def test_the_asynchronous_trainer_refuses_before_it_needs_a_server(options, named: str) -> None:
-    with pytest.raises(ValueError, match=named):
-        AsyncGRPOTrainer("no model", args=trl.AsyncGRPOConfig(use_cpu=True, bf16=False), **options)

@@ -1,0 +1,67 @@
+"""Whether the installed trainer of TRL, or the one that Unsloth puts in its place, can be extended."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from inspect import Parameter, getsource, signature
+from typing import Any
+
+import trl
+
+from gvm_stream.dependencies.installed import versions
+from gvm_stream.integrations.versions import TRL
+
+GENERATE, SCORE = "_generate_and_score_completions", "_calculate_rewards"
+BY_GROUP = {"UNSLOTH_GRPO_ZERO_VARIANCE_EXCLUDE": "1", "UNSLOTH_GRPO_LOSS_AGGREGATION": "prompt"}
+"""Variables with which Unsloth weights the loss by groups of `num_generations`."""
+
+
+def check_hooks(ours: type) -> None:
+    """Raise ImportError unless the base class calls the two private methods that `ours` overrides."""
+    base, source = ours.__base__, ""
+    assert base is not None
+    if "unsloth" in sys.modules and not issubclass(ours, trl.GRPOTrainer):
+        raise ImportError(
+            "unsloth was imported after gvm_stream.integrations.trl, whose trainer therefore lacks Unsloth's changes: "
+            "import unsloth first"
+        )
+    for owner in base.__mro__:
+        if "GRPO" in owner.__name__:
+            with suppress(OSError, TypeError):
+                source += getsource(owner)
+    for name in (GENERATE, SCORE):
+        if not hasattr(base, name) or (source and f"self.{name}(" not in source):
+            raise misfit(f"does not call {name}")
+    first = next(iter([*signature(getattr(base, GENERATE)).parameters.values()][1:]), None)
+    if first is None or (first.name != "inputs" and first.kind is not Parameter.VAR_POSITIONAL):
+        raise misfit(f"does not pass inputs to {GENERATE}")
+
+
+def misfit(what: str) -> ImportError:
+    return ImportError(
+        f"the GRPOTrainer of {versions(['trl'])} {what}, which gvm-stream needs: install a release of TRL from "
+        f"{TRL[0]} to {TRL[1]}",
+        name="trl",
+    )
+
+
+def check_unsloth_variables() -> None:
+    for name, value in BY_GROUP.items():
+        if "unsloth" in sys.modules and os.environ.get(name, "").strip().lower() == value:
+            raise ValueError(f"{name} = {value} weights TRL's groups, which the allocator replaces: expected it unset")
+
+
+@contextmanager
+def replaced(owner: object, name: str, value: Any) -> Iterator[None]:
+    """Give an object another attribute or method for a while."""
+    own = vars(owner)
+    before = {name: own[name]} if name in own else {}
+    own[name] = value
+    try:
+        yield
+    finally:
+        del own[name]
+        own.update(before)
