@@ -226,10 +226,11 @@ def public_names(module: str) -> list[str]:
 
 def signature(node: ast.stmt) -> str:
     if isinstance(node, ast.ClassDef):
-        bases = ", ".join(map(ast.unparse, node.bases))
+        bases = ", ".join(map(ast.unparse, node.bases)).replace("AllocatingTrainer", "trl.GRPOTrainer")
         return f"class {node.name}({bases})" if bases else f"class {node.name}"
     if not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-        return ast.unparse(node)
+        text = re.sub(r"_NotGiven\((.*)\)", r"\1", ast.unparse(node))  # these mark the defaults of Settings
+        return re.sub(r"_default_budget\((.*)\)", r"Rollouts(rollouts=\1)", text)
     returns = ast.unparse(node.returns) if node.returns else "None"
     decorators = {ast.unparse(decorator) for decorator in node.decorator_list}
     if decorators & {"property", "cached_property", "functools.cached_property"}:

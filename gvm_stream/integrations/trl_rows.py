@@ -169,7 +169,8 @@ class Rows:
     def _offer(self, ids: Iterable[str], *, shuffle: bool) -> None:
         prompts = self.groups.allocator.prompts
         prompts.shuffle = shuffle
-        prompts.offer(np.array([prompts.position[name] for name in ids]))
+        positions = np.array([prompts.position[name] for name in ids])
+        prompts.offer(np.sort(positions) if shuffle else positions)
 
     def _add(self, ids: list[str], rows: Iterable[Any]) -> None:
         if ids:

@@ -230,3 +230,20 @@ def test_too_few_prompts_to_sample_are_reported() -> None:
     groups.allocator.quarantine("prompt-3")
     with pytest.raises(ValueError, match="only 5 of 6 prompts can be sampled"):
         groups.step()
+
+
+@pytest.mark.parametrize("late", [False, True])
+def test_prompts_with_larger_gradients_get_more_groups(late: bool) -> None:
+    groups, spent = fixed(prompts=6), Counter[bool]()
+    for _ in range(12):
+        large = np.array([prompt in ("prompt-0", "prompt-1", "prompt-2") for prompt in groups.step()])
+        spent.update(large.tolist())
+        rewards = np.tile([0.0, 1.0], (len(large), 2))
+        norms, tokens = np.where(large[:, None], 9.0, 1.0) * np.ones(4), np.full(rewards.shape, 5)
+        groups.finish(rewards, tokens, **{"commit": False} if late else {"grad_sq_norms": norms})
+        if late:
+            with pytest.raises(ValueError, match="grad_sq_norms must have a finite number of at least 0"):
+                groups.commit(-norms)
+            groups.commit(norms)
+    assert spent[True] > 2 * spent[False]
+    assert groups.allocator.committed_steps == 12

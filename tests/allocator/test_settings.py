@@ -1,5 +1,7 @@
 from __future__ import annotations
 
+import copy
+import pickle
 from typing import Any
 
 import msgspec
@@ -7,6 +9,7 @@ import pytest
 
 from gvm_stream.allocator import Price, Rollouts, Settings, Tokens, Variance
 from gvm_stream.allocator.policies import POLICIES
+from gvm_stream.allocator.settings import is_given
 
 NAN, INF = float("nan"), float("inf")
 
@@ -78,3 +81,21 @@ def test_a_changed_copy_is_checked_too() -> None:
 def test_every_policy_without_a_target_comes_with_every_budget(policy: str, budget: Rollouts) -> None:
     coefficient: Any = "raft" if policy == "raft_risk" else "rloo"
     assert Settings(policy=policy, budget=budget, coefficient=coefficient).make_policy() == POLICIES[policy]()
+
+
+@pytest.mark.parametrize(
+    ("given", "budget", "largest"),
+    [({}, 8, 32), ({"min_rollouts": 12}, 12, 36), ({"min_rollouts": 64}, 64, 64), ({"max_rollouts": 3}, 3, 3)],
+)
+def test_a_budget_that_is_not_given_follows_the_limits(given: dict[str, int], budget: int, largest: int) -> None:
+    settings = Settings(policy="adaptive", **given)
+    assert (settings.budget, settings.max_rollouts) == (Rollouts(rollouts=budget), largest)
+
+
+@pytest.mark.parametrize(
+    "again", [copy.copy, copy.deepcopy, lambda one: pickle.loads(pickle.dumps(one)), msgspec.structs.replace]
+)
+def test_a_given_budget_is_told_from_the_same_default_in_copies_too(again) -> None:
+    default, given = Settings(), Settings(budget=Rollouts(rollouts=8))
+    assert again(default) == again(given) == default
+    assert (is_given(again(default), "budget"), is_given(again(given), "budget")) == (False, True)

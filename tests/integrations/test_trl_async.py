@@ -50,7 +50,7 @@ def attention(q, k, v, cu_seqlens_q, cu_seqlens_k, softmax_scale, **_):
 
 
 if __name__ == "__main__":
-    on_gpus._flash_attn = lambda: SimpleNamespace(
+    on_gpus._flash_attn = lambda *_: SimpleNamespace(
         flash_attn_varlen_func=lambda q, k, v, **options: attention(q, k, v, **options)
     )
     on_gpus.get_peak_flops_per_device = lambda *_: None

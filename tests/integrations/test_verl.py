@@ -384,6 +384,14 @@ def test_the_adaptive_rule_has_its_own_baseline_where_verl_allows_that_and_resum
     assert Run.allocator.state_dict()["adaptive"]["calls"] == saved
 
 
+@pytest.mark.parametrize("constant", [0.0, 1.0])
+def test_a_reward_that_has_died_gives_no_advantage(config, constant: float) -> None:
+    trainer = Trainer(config, {f"{KWARGS}.policy": "adaptive", "actor_rollout_ref.rollout.n": 3})
+    assert any(any(group.advantages) for _ in range(6) for group in trainer.trained())
+    trainer.worker.rewards = constant, constant
+    assert not any(any(group.advantages) for _ in range(3) for group in trainer.trained())
+
+
 @pytest.mark.parametrize("mode", [{}, ASYNC | {"algorithm.filter_groups.metric": "acc"}], ids=["sync", "async"])
 def test_filtered_groups_are_replaced_and_learned_from_and_the_updates_stay_as_many(config, mode) -> None:
     trainer = Trainer(config, {"algorithm.filter_groups.enable": True, **mode})

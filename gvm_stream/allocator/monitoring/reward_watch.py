@@ -28,12 +28,12 @@ class RewardWatch:
             self._rollouts = keep * self._rollouts + self._failures
             self._successes = keep * self._successes + int(successes.sum())
             self._failures, self._warned = 0, False
-        rate = self._successes / max(self._rollouts, 1)
-        if not self._warned and self._failures >= MIN_FAILURES and rate * self._failures >= MIN_EXPECTED:
+        expected = self._failures * self._successes / (self._rollouts + MIN_FAILURES)  # few rollouts predict little
+        if not self._warned and self._failures >= MIN_FAILURES and expected >= MIN_EXPECTED:
             self._warned = True
             log.warning(
                 "the reward may have stopped working: none of the last %d rollouts is a success, and %.0f %% were "
                 "before; check any service that it depends on",
                 self._failures,
-                100 * rate,
+                100 * self._successes / self._rollouts,
             )
