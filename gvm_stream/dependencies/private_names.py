@@ -29,13 +29,12 @@ IN_PLACE: dict[str, dict[str, tuple[str, ...]]] = {
         "transformers:PreTrainedConfig": ("_name_or_path",),
     },
     "integrations/trl.py": {"trl:GRPOTrainer": ("_set_signature_columns_if_needed", "_signature_columns")},
-    "integrations/trl_trainer.py": {
+    "integrations/trl_trainer.py": {"trl:GRPOTrainer": ("_generate_and_score_completions", "_logs", "_metrics")},
+    "integrations/trl_hooks.py": {
         "trl:GRPOTrainer": (
             *("_generate_and_score_completions", "_calculate_rewards", "_get_per_token_logps_and_entropies"),
-            *("_logs", "_metrics"),
         ),
     },
-    "integrations/trl_hooks.py": {"trl:GRPOTrainer": ("_generate_and_score_completions", "_calculate_rewards")},
     "integrations/trl_async.py": {
         "trl:AsyncGRPOTrainer": ("_inner_training_loop", "_save_checkpoint", "_get_output_dir"),
         "trl.trainer.async_grpo_trainer:AsyncRolloutWorker": ("_loop_kwargs",),

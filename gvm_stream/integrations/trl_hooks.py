@@ -6,6 +6,7 @@ import os
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import wraps
 from inspect import Parameter, getsource, signature
 from typing import Any
 
@@ -15,12 +16,14 @@ from gvm_stream.dependencies.installed import versions
 from gvm_stream.integrations.versions import TRL
 
 GENERATE, SCORE = "_generate_and_score_completions", "_calculate_rewards"
+LOGPROBS = "_get_per_token_logps_and_entropies"
+"""Private methods of TRL. The first is overridden, and the results of the others are read. The last may be missing."""
 BY_GROUP = {"UNSLOTH_GRPO_ZERO_VARIANCE_EXCLUDE": "1", "UNSLOTH_GRPO_LOSS_AGGREGATION": "prompt"}
 """Variables with which Unsloth weights the loss by groups of `num_generations`."""
 
 
 def check_hooks(ours: type) -> None:
-    """Raise ImportError unless the base class calls the two private methods that `ours` overrides."""
+    """Raise ImportError unless the base class of `ours` calls `GENERATE` and `SCORE`."""
     base, source = ours.__base__, ""
     assert base is not None
     if "unsloth" in sys.modules and not issubclass(ours, trl.GRPOTrainer):
@@ -65,3 +68,17 @@ def replaced(owner: object, name: str, value: Any) -> Iterator[None]:
     finally:
         del own[name]
         own.update(before)
+
+
+@contextmanager
+def results_of(owner: object, name: str) -> Iterator[list[Any]]:
+    """Collect what a method of an object returns for a while, after any subclass has changed that."""
+    method, results = getattr(owner, name), []
+
+    @wraps(method)
+    def noting(*args: Any, **options: Any) -> Any:
+        results.append(result := method(*args, **options))
+        return result
+
+    with replaced(owner, name, noting):
+        yield results

@@ -22,12 +22,11 @@ from gvm_stream.integrations import trl_advantages
 from gvm_stream.integrations.checkpoints import load_state, save_state
 from gvm_stream.integrations.row_ids import row_id
 from gvm_stream.integrations.success import Success
-from gvm_stream.integrations.trl_hooks import misfit, replaced
+from gvm_stream.integrations.trl_hooks import LOGPROBS, SCORE, misfit, replaced, results_of
 from gvm_stream.integrations.trl_norms import grad_sq_norms, norms_before_loss
 from gvm_stream.integrations.trl_rows import Rows
 from gvm_stream.integrations.trl_settings import OF_BATCH
 
-LOGPROBS = "_get_per_token_logps_and_entropies"
 PLACE = "allocation_place"
 """Key of a batch with the index of each rollout before TRL shuffles them."""
 
@@ -36,7 +35,7 @@ class AllocatingTrainer(trl.GRPOTrainer):
     def __init__(self, settings: Settings, rows: Rows, success: Success, /, *args: Any, **options: Any) -> None:
         self._settings, self._rows, self._success = settings, rows, success
         self._adaptive = settings.capabilities.meets_target
-        self._begun, self._resumed = False, dict[str, Any]()
+        self._begun, self._sampling, self._resumed = False, False, dict[str, Any]()
         self._loaded: set[str] = set()
         """Hashes of the batches that the data loader has delivered for this step."""
         self._norms: dict[int, float] | None = None
@@ -75,20 +74,17 @@ class AllocatingTrainer(trl.GRPOTrainer):
     def _generate_and_score_completions(self, inputs: Any, *args: Any, **options: Any) -> Any:
         if not self.model.training:
             return super()._generate_and_score_completions(inputs, *args, **options)
-        share, rank = self._batch_size // self.accelerator.num_processes, self.accelerator.process_index
+        share, rank = self._batch_rollouts // self.accelerator.num_processes, self.accelerator.process_index
         planned, rows = self._plan(inputs, mine := slice(rank * share, (rank + 1) * share))
-        try:
-            # A vLLM server is sent only the first of `num_generations` prompts.
-            with replaced(self, "num_generations", self._groups.n):
-                output = super()._generate_and_score_completions(rows, *args, **options)
-        except BaseException:  # the script may go on with other rows
-            shape = self._groups.groups_per_step, self._groups.n
-            self._groups.finish(np.full(shape, np.nan), np.zeros(shape, np.int64))
-            raise
+        # A vLLM server is sent only the first of `num_generations` prompts.
+        with replaced(self, "num_generations", self._groups.n), results_of(self, SCORE) as rewards:
+            output = super()._generate_and_score_completions(rows, *args, **options)
+        if not rewards:
+            raise misfit(f"does not call {SCORE}")
         lengths = output["completion_mask"].sum(1)  # 0 with mask_truncated_completions
         lengths = lengths.where(lengths > 0, output["completion_mask"].size(1)).tolist()
         tokens, norms = np.array(gather_object([*zip(lengths, norms_before_loss(output), strict=True)])).T
-        advantages = self._finish(np.unique(planned, return_inverse=True)[1], tokens.astype(np.int64), norms)
+        advantages = self._finish(np.unique(planned, return_inverse=True)[1], rewards[-1], tokens.astype(int), norms)
         output["advantages"] = output["advantages"].new_tensor(advantages[mine])
         output[PLACE] = torch.arange(len(rows))
         self._logs["advantages"].extend(advantages.tolist())  # it holds one batch, so TRL's drop out
@@ -98,48 +94,44 @@ class AllocatingTrainer(trl.GRPOTrainer):
             self._commit()
         return output
 
-    def _calculate_rewards(self, *args: Any, **options: Any) -> Any:
-        self._rewards = super()._calculate_rewards(*args, **options)
-        return self._rewards
-
     def compute_loss(self, model: Any, inputs: Any, *args: Any, **options: Any) -> Any:
         if self._norms is None or PLACE not in inputs or not hasattr(self, LOGPROBS):
             return super().compute_loss(model, inputs, *args, **options)
-        compute, found = getattr(self, LOGPROBS), []
-
-        def noting(*args: Any, **options: Any) -> Any:
-            found.append(result := compute(*args, **options))
-            return result
-
-        with replaced(self, LOGPROBS, noting):
+        with results_of(self, LOGPROBS) as found:
             loss = super().compute_loss(model, inputs, *args, **options)
         norms = grad_sq_norms(inputs, found[0][0] if found and isinstance(found[0], tuple) else None)
         self._norms.update(zip(inputs[PLACE].tolist(), norms.tolist(), strict=True))
-        if len(self._norms) * self.accelerator.num_processes == self._batch_size:
+        if len(self._norms) * self.accelerator.num_processes == self._batch_rollouts:
             self._commit(np.array(gather_object([norm for _, norm in sorted(self._norms.items())])))
         return loss
 
     @property
-    def _batch_size(self) -> int:
+    def _batch_rollouts(self) -> int:
         return self._groups.groups_per_step * self._groups.n
 
     def _plan(self, inputs: Any, mine: slice) -> tuple[list[str], list[Any]]:
         self._commit()
+        if self._sampling:  # the script goes on after an error
+            shape = self._groups.groups_per_step, self._groups.n
+            self._groups.finish(np.full(shape, np.nan), np.zeros(shape, np.int64))
+            self._sampling = False
         if not self._begun:  # later, a short batch at the end of an epoch is filled up
-            if (size := len(inputs) * self.accelerator.num_processes) != self._batch_size:
+            if (size := len(inputs) * self.accelerator.num_processes) != self._batch_rollouts:
                 raise ValueError(
                     f"the data loader has delivered {size} rows, expected the generation_batch_size = "
-                    f"{self._batch_size} that the trainer was made with"
+                    f"{self._batch_rollouts} that the trainer was made with"
                 )
             self._rows.begin(self.callback_handler.train_dataloader, self._resumed)
             self._begun, self._resumed = True, {}
         if isinstance(planner := self._groups.allocator.planner, AdaptivePlanner):
             planner.leave_one_out = self.multi_objective_aggregation == "normalize_then_sum"
-        return self._rows.plan(inputs, row_id(inputs) not in self._loaded, mine)
+        planned, self._sampling = self._rows.plan(inputs, row_id(inputs) not in self._loaded, mine), True
+        return planned
 
-    def _finish(self, prompts: Ints, tokens: Ints, norms: Floats) -> Floats:
-        """Tell the allocator the results of the rollouts of all processes, and return their advantages. All are [N]."""
-        parts, weights = (tensor.cpu().double().numpy() for tensor in (self._rewards.T, self.reward_weights))
+    def _finish(self, prompts: Ints, scores: torch.Tensor, tokens: Ints, norms: Floats) -> Floats:
+        """Tell the allocator the results of the N rollouts of all processes, and return their advantages. `scores`
+        [N, F] are those of each reward function."""
+        parts, weights = (tensor.cpu().double().numpy() for tensor in (scores.T, self.reward_weights))
         rewards, shape = trl_advantages.summed(parts, weights), (-1, self._groups.n)
         won = self._success.of(rewards, dict(zip(self.reward_func_names, parts, strict=True)))
         finished = self._groups.finish(
@@ -149,7 +141,7 @@ class AllocatingTrainer(trl.GRPOTrainer):
             grad_sq_norms=None if np.isnan(norms).any() else norms.reshape(shape),
             commit=False,
         )
-        self._norms = {}
+        self._sampling, self._norms = False, {}
         advantages, factors = finished.advantages.ravel(), finished.weights.repeat(self._groups.n)
         if self._settings.coefficient != "rloo":
             return advantages

@@ -291,6 +291,15 @@ def test_beside_a_dead_reward_the_others_count_within_their_groups() -> None:
     assert [*sums.values()] == pytest.approx([0] * len(sums))
 
 
+def test_rewards_that_a_subclass_changes_are_trained_on() -> None:
+    class Inverted(GRPOTrainer):
+        def _calculate_rewards(self, *args):
+            return 1 - super()._calculate_rewards(*args)
+
+    (made := trainer(Noted(lambda number: 0.5), kind=Inverted, max_steps=1)).train()
+    assert np.corrcoef(made._logs["advantages"], made._logs["rewards"]["noted"])[0, 1] > 0.5
+
+
 def sampled(prompts, trainer):
     """A rollout function, with log-probs like those of vLLM."""
     texts = [f"<|user|>{prompt[0]['content']}<|assistant|>" for prompt in prompts]

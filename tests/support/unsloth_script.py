@@ -43,10 +43,9 @@ USUAL |= {"optim": "sgd", "learning_rate": 1e-3, "logging_steps": 1, "save_steps
 
 
 def build(own, kind=GRPOTrainer, reward=right, rows=ROWS, **options):
-    torch.manual_seed(0)
     if KIND == "cpu":
         model, tokenizer = unsloth.FastLanguageModel.from_pretrained(str(TASK / "model"), load_in_4bit=False)
-        model = unsloth.FastLanguageModel.get_peft_model(model, r=8)
+        model = unsloth.FastLanguageModel.get_peft_model(model, r=8, random_state=0)
     else:
         model, tokenizer = (auto.from_pretrained(TASK / "model") for auto in (AutoModelForCausalLM, AutoTokenizer))
         model.for_training, model.for_inference = lambda **_: model.train(), model.eval
