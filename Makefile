@@ -145,7 +145,7 @@ test-trl-%: $(READY) build/trl-%/trl
 build/trl-%/trl: | $(READY)
 	$(PIP) --no-deps --target $(@D) trl==$*
 
-# The integration with verl, whose pinned release gets an environment of its own.
+# The integration with verl, whose pinned releases each get an environment of their own.
 test-verl: $(READY)
 	$(BIN)/python ops/check_verl.py
 

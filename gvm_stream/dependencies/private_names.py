@@ -33,6 +33,7 @@ IN_PLACE: dict[str, dict[str, tuple[str, ...]]] = {
     "integrations/trl_hooks.py": {
         "trl:GRPOTrainer": (
             *("_generate_and_score_completions", "_calculate_rewards", "_get_per_token_logps_and_entropies"),
+            *("_get_train_sampler", "_get_eval_sampler"),
         ),
     },
     "integrations/trl_async.py": {

@@ -21,7 +21,7 @@ check("trl", *TRL)
 import trl  # noqa: E402
 from datasets import Dataset  # noqa: E402
 
-from gvm_stream.integrations.trl_hooks import check_hooks, check_unsloth_variables  # noqa: E402
+from gvm_stream.integrations import trl_hooks  # noqa: E402
 from gvm_stream.integrations.trl_rows import Rows  # noqa: E402
 from gvm_stream.integrations.trl_settings import batch_settings, default_args, named_settings  # noqa: E402
 from gvm_stream.integrations.trl_trainer import AllocatingTrainer  # noqa: E402
@@ -98,14 +98,16 @@ class GRPOTrainer(AllocatingTrainer):
         success: str | None = None,
         **options: Any,
     ) -> None:
-        check_hooks(AllocatingTrainer)
-        check_unsloth_variables()
+        trl_hooks.check_hooks(AllocatingTrainer)
+        trl_hooks.check_unsloth_variables()
+        trl_hooks.warn_of_later_bases(type(self), AllocatingTrainer)
         allocation = named_settings(allocation)
         args = args or default_args(model, allocation or Settings(min_rollouts=4))
         settings, n = batch_settings(args, allocation), args.num_generations
         further = [*signature(super(AllocatingTrainer, self).__init__).parameters][4:]
         given = dict(zip(further, more, strict=False)) | options
         whole = not settings.capabilities.meets_target or given.get("rollout_func") or not settings.min_rollouts % n
+        whole = whole or trl_hooks.relies_on_groups({*type(self).__mro__} - {*GRPOTrainer.__mro__})
         rows = Rows(train_dataset, settings, n if whole else 1, args, label_columns)
         own = settings, rows, Success(settings, success)
         if more:

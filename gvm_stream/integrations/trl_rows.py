@@ -38,6 +38,8 @@ class Rows:
         self, dataset: Any, settings: Settings, unit: int, args: trl.GRPOConfig, label_columns: Sequence[str]
     ) -> None:
         """`unit` is the number of rollouts that all group sizes are multiples of."""
+        if dataset is None:
+            raise ValueError("train_dataset = None, expected rows to choose among, also with an environment_factory")
         if not isinstance(dataset, STORED):
             raise ValueError(
                 f"train_dataset is of type {type(dataset).__name__}, expected a datasets.Dataset, whose rows the "
@@ -156,7 +158,8 @@ class Rows:
         if len(arrived) > self._settings.prompts_per_step and not self._selects:
             raise ValueError(
                 f"the sampler or data loader has delivered {len(arrived)} groups of equal rows in a batch, expected "
-                f"{self._args.generation_batch_size // self.repeats} groups of {self.repeats}"
+                f"{self._args.generation_batch_size // self.repeats} groups of {self.repeats}: repeat each row "
+                'trainer.num_generations times, or use allocation="adaptive"'
             )
         window += [(name, rows[name]) for name in arrived]
         del window[: -max(self._window_size, len(arrived))]

@@ -42,9 +42,8 @@ def batch_settings(args: trl.GRPOConfig, allocation: Settings | None) -> Setting
     for name in ("tp_size", "cp_size", "sp_size"):
         if (size := getattr(getattr(args, "parallelism_config", None), name, 1)) > 1:
             raise ValueError(f"parallelism_config.{name} = {size}, expected 1: every process samples other rows")
-    settings = given = allocation or Settings(budget=Rollouts(rollouts=2 * n), min_rollouts=n, max_rollouts=8 * n)
-    if settings.capabilities.meets_target:
-        settings = _for_batch(settings, args)
+    given = allocation or Settings(budget=Rollouts(rollouts=2 * n), min_rollouts=n, max_rollouts=8 * n)
+    settings = _for_batch(given, args) if given.capabilities.meets_target else _for_groups(given, n)
     prompts, rest = divmod(args.generation_batch_size, settings.budget.rollouts)
     if settings.capabilities.meets_target:
         prompts = settings.prompts_per_step
@@ -74,6 +73,18 @@ def batch_settings(args: trl.GRPOConfig, allocation: Settings | None) -> Setting
         if is_given(given, name) and (value := getattr(given, name)) != getattr(planned, name):
             warnings.warn(f"allocation.{name} = {value} has no effect: GRPOConfig sets the batches", stacklevel=3)
     return planned
+
+
+def _for_groups(settings: Settings, n: int) -> Settings:
+    """Return settings of another policy. Defaults that are no multiples of `n` give way to ones that are."""
+    fewest, budget, most = settings.min_rollouts, settings.budget, settings.max_rollouts
+    if fewest % n and not is_given(settings, "min_rollouts"):
+        fewest = n
+    if (budget.rollouts % n or fewest != settings.min_rollouts) and not is_given(settings, "budget"):
+        budget = Rollouts(rollouts=min(2 * fewest, most) if is_given(settings, "max_rollouts") else 2 * fewest)
+    if (most % n or fewest != settings.min_rollouts) and not is_given(settings, "max_rollouts"):
+        most = max(8 * n, math.ceil(budget.rollouts))
+    return structs.replace(settings, min_rollouts=fewest, budget=budget, max_rollouts=most)
 
 
 def _for_batch(settings: Settings, args: trl.GRPOConfig) -> Settings:

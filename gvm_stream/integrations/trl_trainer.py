@@ -22,7 +22,7 @@ from gvm_stream.integrations import trl_advantages
 from gvm_stream.integrations.checkpoints import load_state, save_state
 from gvm_stream.integrations.row_ids import row_id
 from gvm_stream.integrations.success import Success
-from gvm_stream.integrations.trl_hooks import LOGPROBS, SCORE, misfit, replaced, results_of
+from gvm_stream.integrations.trl_hooks import GENERATE, LOGPROBS, SCORE, misfit, replaced, results_of
 from gvm_stream.integrations.trl_norms import grad_sq_norms, norms_before_loss
 from gvm_stream.integrations.trl_rows import Rows
 from gvm_stream.integrations.trl_settings import OF_BATCH
@@ -71,6 +71,15 @@ class AllocatingTrainer(trl.GRPOTrainer):
         self._loaded = {row_id(batch) for batch in samples[0]}
         return samples
 
+    def training_step(self, *args: Any, **options: Any) -> Any:
+        loss = super().training_step(*args, **options)
+        if self._norms is None and not self._groups.allocator.committed_steps:
+            raise ValueError(
+                f"{type(self).__name__} has made a batch without the allocator: expected its {GENERATE} to call that "
+                "of gvm-stream's GRPOTrainer"
+            )
+        return loss
+
     def _generate_and_score_completions(self, inputs: Any, *args: Any, **options: Any) -> Any:
         if not self.model.training:
             return super()._generate_and_score_completions(inputs, *args, **options)
@@ -81,6 +90,9 @@ class AllocatingTrainer(trl.GRPOTrainer):
             output = super()._generate_and_score_completions(rows, *args, **options)
         if not rewards:
             raise misfit(f"does not call {SCORE}")
+        if isinstance(inputs, list):  # a subclass may read them beside the output
+            inputs[:] = rows
+            self._loaded.add(row_id(inputs))
         lengths = output["completion_mask"].sum(1)  # 0 with mask_truncated_completions
         lengths = lengths.where(lengths > 0, output["completion_mask"].size(1)).tolist()
         tokens, norms = np.array(gather_object([*zip(lengths, norms_before_loss(output), strict=True)])).T
@@ -132,6 +144,8 @@ class AllocatingTrainer(trl.GRPOTrainer):
         """Tell the allocator the results of the N rollouts of all processes, and return their advantages. `scores`
         [N, F] are those of each reward function."""
         parts, weights = (tensor.cpu().double().numpy() for tensor in (scores.T, self.reward_weights))
+        for name in np.array(self.reward_func_names)[np.isinf(parts).any(axis=1)]:
+            raise ValueError(f"the reward function {name} has returned an infinity, expected a finite number or None")
         rewards, shape = trl_advantages.summed(parts, weights), (-1, self._groups.n)
         won = self._success.of(rewards, dict(zip(self.reward_func_names, parts, strict=True)))
         finished = self._groups.finish(

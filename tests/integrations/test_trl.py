@@ -118,7 +118,7 @@ def test_the_asynchronous_loop_allocates(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("found", "message"),
     [
-        ("1.19.3", "trl 1.19.3 is too old for gvm-stream, which needs 1.20 or newer: pip install -e"),
+        ("1.19.3", "trl 1.19.3 is too old for gvm-stream, which needs 1.20 or newer: pip install "),
         (None, "needs trl"),
     ],
 )

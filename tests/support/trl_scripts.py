@@ -153,6 +153,30 @@ def test_a_subclass_that_only_looks_at_its_inputs_changes_no_allocation() -> Non
     assert watched.batches == usual.batches
 
 
+def test_a_subclass_that_counts_on_groups_gets_them_whole_and_finds_their_rows() -> None:
+    class Centred(GRPOTrainer):
+        def _calculate_rewards(self, *args):
+            rewards = super()._calculate_rewards(*args).view(-1, self.num_generations)
+            return (rewards - rewards.mean(1, keepdim=True)).view(-1, 1)
+
+        def _generate_and_score_completions(self, inputs):
+            output = super()._generate_and_score_completions(inputs)
+            assert [(row["number"], row["note"]) for row in inputs] == reward.batches[-1]
+            return output
+
+    (made := trainer(reward := Noted(lambda number: 0.5), kind=Centred, max_steps=4)).train()
+    assert {size % 4 for size in reward.sizes()} == {0}
+    assert any(made._logs["advantages"])
+
+
+def test_a_subclass_that_bypasses_the_allocator_or_is_overruled_by_it_is_named() -> None:
+    copied = {"_generate_and_score_completions": trl.GRPOTrainer._generate_and_score_completions}
+    with pytest.raises(ValueError, match="Copy has made a batch without the allocator"):
+        trainer(Noted(), kind=type("Copy", (GRPOTrainer,), copied)).train()
+    with pytest.warns(UserWarning, match="put Own first among the bases of Both"):
+        trainer(Noted(), kind=type("Both", (GRPOTrainer, type("Own", (trl.GRPOTrainer,), copied)), {}))
+
+
 def test_sorted_rows_are_trained_on_in_their_order_and_still_selected() -> None:
     with pytest.warns(UserWarning, match="shuffle_dataset = False, so .* the last 16 rows"):
         trainer(reward := Noted(), NUMBERED[:160], shuffle_dataset=False).train()
@@ -244,6 +268,13 @@ def test_large_groups_stay_whole(n, policy) -> None:
     assert {len([*run]) % n for batch in reward.batches for _, run in groupby(batch)} == {0}
 
 
+@pytest.mark.parametrize("policy", ["neyman", "uniform", "elimination"])
+def test_the_defaults_of_another_policy_follow_the_group_size(policy) -> None:
+    own = {"allocation": Settings(policy=policy)}
+    trainer(reward := Noted(), own=own, num_generations=6, per_device_train_batch_size=48, max_steps=2).train()
+    assert np.mean(reward.sizes()) == 12
+
+
 @pytest.mark.parametrize(("n", "largest"), [(8, 3), (64, 32)])
 def test_a_given_largest_group_size_is_kept(n, largest) -> None:
     own = {"allocation": Settings(policy="adaptive", max_rollouts=largest)}
@@ -273,6 +304,11 @@ def test_a_reward_that_has_died_gives_no_gradient(constant, caplog) -> None:
     trained = [entry["grad_norm"] > 0 for entry in made.state.log_history[:-1]]
     assert trained == [True] * 12 + [False] * 6
     assert caplog.text.count("the reward may have stopped working") == (constant in (0.0, 0.3))
+
+
+def test_an_infinite_reward_is_refused_with_its_function() -> None:
+    with pytest.raises(ValueError, match="the reward function <lambda> has returned an infinity"):
+        trainer(lambda number, **_: [-np.inf] * len(number)).train()
 
 
 def test_beside_a_dead_reward_the_others_count_within_their_groups() -> None:
