@@ -35,7 +35,7 @@ from gvm_stream.wording import PYTHON_CALL
 METHOD = (
     *("allocation.", "sampling.", "learner.advantage", "learner.loss", "learner.aggregate", "learner.kl_"),
     *("learner.lr", "learner.schedule", "learner.warmup_steps", "learner.mini_batches", "learner.merge_mini_batches"),
-    "eval.greedy",
+    *("learner.max_grad_norm", "eval.greedy"),
 )
 """Prefixes of the keys that say how a run learns, and not how it fits on a machine."""
 

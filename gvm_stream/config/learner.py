@@ -320,10 +320,11 @@ class LearnerSection(msgspec.Struct, frozen=True, dict=True, kw_only=True, forbi
         ),
     ] = 10
     max_grad_norm: Annotated[
-        float,
+        Annotated[float, Meta(gt=0)] | Literal["auto"],
         Meta(
-            gt=0,
-            description="Gradient norm above which gradients are clipped. The reported norm is that before clipping.",
+            description="Gradient norm above which gradients are clipped. auto: five times the median norm of the "
+            "last 50 updates, so that only outliers are clipped; the default recipe chooses that. The reported norm is "
+            "that before clipping."
         ),
     ] = 1.0
     micro_batch_tokens: Annotated[

@@ -37,6 +37,7 @@ RECOMMENDED_FORMS: dict[str, tuple[str, dict[str, Any]]] = {
             "learner.loss": "ppo_clip",
             "learner.aggregate": "seq_sum",
             "learner.mini_batches": 4,
+            "learner.max_grad_norm": "auto",  # summed over tokens, usual norms are far above 1
         },
     ),
     PLANNED_FORM: (  # of 2370dab9

@@ -26,7 +26,7 @@ from gvm_stream.learner.loss import TrainingObjective
 from gvm_stream.learner.measured_variance import VarianceMeasurement
 from gvm_stream.learner.mini_batches import affordable_steps, deal, deal_rollouts, parts_of, parts_to_measure
 from gvm_stream.learner.mismatch import MismatchLimit, on_policy_limit
-from gvm_stream.learner.optimizers import LearningRates, clip_gradient, make_average, make_filter, make_optimizers
+from gvm_stream.learner.optimizers import GradientClipping, LearningRates, make_average, make_filter, make_optimizers
 from gvm_stream.learner.optimizers.filter import GradientFilter
 from gvm_stream.learner.out_of_memory import MemoryGuard
 from gvm_stream.learner.ranks import Ranks
@@ -101,6 +101,7 @@ class Trainer:
         self._device = compute_device(model)
         self._optimizers = make_optimizers(model, config.learner)
         self._rates = LearningRates(config)
+        self._clipping = GradientClipping(config.learner.max_grad_norm)
         self._control = RateControl(config, self._gradient, self._guard, self._ranks)
         self._variance = VarianceMeasurement(config, self._gradient, self._guard, self._ranks)
         self._average = make_average(model, config.learner)
@@ -195,7 +196,7 @@ class Trainer:
             update_kl=update.kl,
             update_kl_target=update.target,
             update_kl_seconds=update.seconds,
-            lr_warning=self._control.peak.warning,
+            lr_warning=self._control.warning,
             sampler_kl=metrics.sampler_kl,
             replay_share=self._replay.last_share,
             variance_seconds=variance_seconds if variance else 0.0,
@@ -230,7 +231,8 @@ class Trainer:
             f"random_{self._ranks.rank}": random_states.capture(self._device),
         }
         state |= self._methods.state_dict(LearnerMethod) | self._replay.state_dict() | self._control.state_dict()
-        return state | self._rates.state_dict() | (self._average.state_dict() if self._average else {})
+        state |= self._rates.state_dict() | self._clipping.state_dict()
+        return state | (self._average.state_dict() if self._average else {})
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load a state that was saved while `averaged`. The model must have the weights that were saved with it. A rank
@@ -240,6 +242,7 @@ class Trainer:
         if content := state.get(f"random_{self._ranks.rank}"):
             random_states.restore(content, self._device)
         self._rates.load_state_dict(state)
+        self._clipping.load_state_dict(state)
         self._control.load_state_dict(state)
         self._replay.load_state_dict(state)
         self._methods.load_state_dict(LearnerMethod, state)
@@ -313,11 +316,11 @@ class Trainer:
 
     def _step(self, metrics: StepMetrics) -> tuple[float, float, Skip | None]:
         """Clip the gradient and make a step. Return the norm before clipping, the rate, and the reason for a skip."""
-        norm = clip_gradient(self._model.parameters(), self._config.learner.max_grad_norm)
+        norm = self._clipping.clip(self._model.parameters())
         if not math.isfinite(norm) or not norm:  # momentum and weight decay would still move the weights
             cause: SkipCause = "not_finite" if norm else "zero_gradient"
             return norm, 0.0, Skip(cause, f"the gradient norm is {norm} over {named(metrics.group_ids)}")
-        peak, scale = self._control.peak.rate(self.trained_steps), self._rates.scale(self.trained_steps, metrics)
+        peak, scale = self._control.rate(self.trained_steps), self._rates.scale(self.trained_steps, metrics)
         self._optimizers.step(scale * (peak / self._config.learner.base_lr))
         self.trained_steps += 1
         if self._average is not None:

@@ -71,7 +71,7 @@ def test_prefix_trees_give_the_steps_of_a_cpu(qwen, keys, monkeypatch):
 @pytest.mark.parametrize("trees", [False, True])
 def test_a_step_waits_twice_however_many_passes_it_has(qwen, trees, monkeypatch):
     """This holds for all but the few steps whose KL is measured."""
-    monkeypatch.setattr("gvm_stream.learner.optimizers.measured_lr.PeakRate.is_due", lambda *_, first: False)
+    monkeypatch.setattr("gvm_stream.learner.optimizers.measured_lr.MeasuredRate.is_due", lambda *_: False)
     with emulated_cuda() as device:
         weight_change(qwen, trees=trees, device="cuda", dtype="bfloat16", optimizer="adamw", batches=2)
     loading = ("learner/model.py", "models/head.py")

@@ -81,7 +81,7 @@ def test_measuring_changes_no_update(monkeypatch):
         return measured, bits(trainer, model)
 
     measured, expected = weights()
-    monkeypatch.setattr("gvm_stream.learner.optimizers.measured_lr.PeakRate.is_due", lambda *_, first: False)
+    monkeypatch.setattr("gvm_stream.learner.optimizers.measured_lr.MeasuredRate.is_due", lambda *_: False)
     assert all(measured)
     assert weights() == ([None, None], expected)
 
@@ -141,7 +141,7 @@ def large_model_trained(way, monkeypatch):
     model.lm_head.weight.data *= 50
     model.to(torch.bfloat16).float()
     monkeypatch.setattr(type(model), "num_parameters", lambda _: 8 * 10**9)
-    monkeypatch.setattr("gvm_stream.learner.rate_control.target_share", lambda *_: 1e-9)
+    monkeypatch.setattr("gvm_stream.learner.optimizers.target_kl.BatchShape.target_kl", 2e-9)
     learner, ranks = LearnerSection(lr="auto", mini_batches=2, max_logprob_mismatch=100.0), None
     batches = [varied_groups(k) for k in range(6)]
     with ExitStack() as stack:

@@ -1,6 +1,6 @@
-"""Make the runs that compare the measured learning rate with the best of three fixed ones, and print the table.
+"""Make the runs that compare the measured learning rate with the best fixed one, and print the table.
 
-    python -m benchmarks.quality.learning_rates FOLDER KEEP [--cases NAME ...] [--seeds N]
+    python -m benchmarks.quality.learning_rates FOLDER KEEP [--cases NAME ...]
 
 The folder KEEP gets the warmed-up models and `results.jsonl`. Several of these commands can share it, and one that is
 killed loses only its current run.
@@ -25,7 +25,6 @@ def main() -> None:
     arguments.add_argument("folder", type=Path)
     arguments.add_argument("keep", type=Path)
     arguments.add_argument("--cases", nargs="+", choices=CASES, default=[*CASES], metavar="NAME")
-    arguments.add_argument("--seeds", type=int, default=3, help="greatest number of seeds of a case")
     options, seen = arguments.parse_args(), set[Trial]()
     options.keep.mkdir(parents=True, exist_ok=True)
     (results := options.keep / "results.jsonl").touch()
@@ -33,7 +32,7 @@ def main() -> None:
 
     def next_trial() -> Trial | None:
         found = read(results)
-        trials = (trial for name in options.cases for trial in CASES[name].trials(found, options.seeds))
+        trials = (trial for name in options.cases for trial in CASES[name].trials(found))
         return next((trial for trial in trials if trial not in seen), None)
 
     with fork_server(modules=WITH_PROCESSORS) as server:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from statistics import fmean
 from typing import Any, NamedTuple
 
 from benchmarks.quality.long_races import lag
-from benchmarks.quality.long_races.trial import SEEDS, UNTUNED, Trial
+from benchmarks.quality.long_races.trial import GRPO, SEEDS, UNTUNED, Trial
 
-TUNING_SEED, PROOF_SEEDS = 1, SEEDS[:3]
+PROOF_SEEDS = SEEDS[:3]
 SCHEDULE = 'learner.schedule="linear" learner.warmup_steps=10'
 """Keys that every fixed rate gets, as in the long races."""
 
@@ -20,47 +21,47 @@ class Case(NamedTuple):
     task: str
     tokens: int
     """Budget in generated tokens."""
-    rates: tuple[float, float, float]
+    rate: float
+    """Middle of the first three fixed rates."""
     arm: str = UNTUNED
 
     @property
     def start(self) -> Trial:
         return Trial(self.task, SEEDS[0], 0, "start")
 
-    def untuned(self, seed: int) -> Trial:
-        return Trial(self.task, seed, self.tokens, self.arm)
+    def untuned(self) -> list[Trial]:
+        return [Trial(self.task, seed, self.tokens, self.arm) for seed in PROOF_SEEDS]
 
-    def fixed(self, seed: int, rate: float) -> Trial:
-        arm = self.arm.removesuffix(f" {lag.CURVE}")
-        return Trial(self.task, seed, self.tokens, f"{arm} learner.lr={rate:g} {SCHEDULE}")
+    def fixed(self, rate: float) -> list[Trial]:
+        arm = f"{self.arm} learner.lr={rate:g} {SCHEDULE}"
+        return [Trial(self.task, seed, self.tokens, arm) for seed in PROOF_SEEDS]
 
-    def tuning(self, rate: float) -> Trial:
-        return self.fixed(TUNING_SEED, rate)
+    def search(self, results: Results) -> tuple[list[float], float | None]:
+        """Return the grid of fixed rates, each twice the one before, and the one with the best mean score; None until
+        all have their runs. The grid grows until that rate lies inside it."""
+        rates = [self.rate / 2, self.rate, self.rate * 2]
+        while all(str(trial) in results for rate in rates for trial in self.fixed(rate)):
+            best = max(rates, key=lambda rate: fmean(results[str(trial)]["greedy"] for trial in self.fixed(rate)))
+            if best in rates[1:-1]:
+                return rates, best
+            rates = [best / 2, *rates] if best == rates[0] else [*rates, best * 2]
+        return rates, None
 
-    def best_rate(self, results: Results) -> float | None:
-        """Return the rate with the highest score on the tuning seed; None until all three have one."""
-        runs = {rate: results.get(str(self.tuning(rate))) for rate in self.rates}
-        return max(runs, key=lambda rate: runs[rate]["greedy"]) if all(runs.values()) else None
-
-    def trials(self, results: Results, seeds: int) -> Iterator[Trial]:
-        """Yield the runs of the first proof `seeds`, as far as they are known from the results so far."""
-        yield from map(self.tuning, self.rates)
+    def trials(self, results: Results) -> Iterator[Trial]:
+        """Yield the runs, as far as they are known from the results so far."""
         yield self.start
-        yield from map(self.untuned, PROOF_SEEDS[:seeds])
-        if best := self.best_rate(results):
-            yield from (self.fixed(seed, best) for seed in PROOF_SEEDS[:seeds])
+        yield from (trial for rate in self.search(results)[0] for trial in self.fixed(rate))
+        yield from self.untuned()
 
 
-def _around(rate: float) -> tuple[float, float, float]:
-    return rate / 2, rate, rate * 2
+def _both(name: str, task: str, tokens: int, rates: tuple[float, float], arm: str = UNTUNED) -> dict[str, Case]:
+    return {name: Case(task, tokens, rates[0], arm), f"{name}, grpo": Case(task, tokens, rates[1], f"{arm} {GRPO}")}
 
 
 CASES = {
-    "noisy": Case(lag.TASK, lag.TOKENS, _around(4e-4)),
-    "noisy, 1 GPU": Case(lag.TASK, lag.TOKENS, _around(2e-3), lag.one_gpu()["default"].keys),
-    "noisy, 1 GPU, grpo": Case(lag.TASK, lag.TOKENS, _around(2e-3), lag.one_gpu()["grpo"].keys),
-    "noisy, 8 GPUs": Case(lag.TASK, lag.TOKENS, _around(3e-4), lag.chosen(8)),
-    "arithmetic": Case("arithmetic", 170_000, _around(2e-4)),
-    "spans": Case("spans", 25_000, _around(3e-5)),
+    **_both("noisy", "noisy", lag.TOKENS, (2e-4, 4e-4)),
+    **_both("noisy, 1 GPU", "noisy", lag.TOKENS, (1e-3, 2e-3), lag.chosen(1)),
+    **_both("noisy_dead, 1 GPU", "noisy_dead", lag.TOKENS, (1e-3, 2e-3), lag.chosen(1)),
+    **_both("arithmetic", "arithmetic", 170_000, (2e-4, 4e-4)),
+    **_both("spans", "spans", 25_000, (3e-5, 3e-5)),
 }
-"""The untuned runs are also those of the races against TRL and under lag."""

@@ -11,7 +11,7 @@ from pathlib import Path
 from statistics import fmean
 from typing import NamedTuple
 
-from benchmarks.quality.learning_rates.cases import CASES, PROOF_SEEDS, Case, Results
+from benchmarks.quality.learning_rates.cases import CASES, Case, Results
 from benchmarks.quality.long_races.results import interval
 from benchmarks.quality.long_races.table import markdown
 
@@ -19,7 +19,7 @@ COLUMNS = "Case", "Start", "Best fixed rate", "Its accuracy", "Measured rate", "
 
 
 class Outcome(NamedTuple):
-    """Greedy held-out scores of a case, with one entry for each seed that both arms have."""
+    """Greedy held-out scores of a case, with one entry for each seed."""
 
     start: float
     best_rate: float
@@ -38,13 +38,10 @@ def read(results: Path) -> Results:
 
 
 def outcome(case: Case, results: Results) -> Outcome | None:
-    """Return None unless the case has a seed with both arms."""
-    if not (best := case.best_rate(results)):
+    """Return None unless the case has all its runs."""
+    if not (best := case.search(results)[1]) or any(str(trial) not in results for trial in case.trials(results)):
         return None
-    arms = [[results.get(str(trial)) for trial in (case.fixed(s, best), case.untuned(s))] for s in PROOF_SEEDS]
-    if not (pairs := [*filter(all, arms)]):
-        return None
-    fixed, untuned = zip(*pairs, strict=True)
+    fixed, untuned = ([results[str(trial)] for trial in trials] for trials in (case.fixed(best), case.untuned()))
     return Outcome(
         results[str(case.start)]["greedy"],
         best,

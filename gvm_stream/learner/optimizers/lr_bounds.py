@@ -5,39 +5,39 @@ from __future__ import annotations
 import math
 from typing import NamedTuple
 
-from gvm_stream.config import LearnerSection
+from gvm_stream.learner.optimizers.target_kl import BatchShape
 
 TESTED_PARAMETERS, TESTED_TOKENS = 400e6, 128
-"""Largest model, and largest mean length of a response, for which the target KL alone decides."""
+"""Size of the model, and mean length of a response, below which the upper bound widens."""
 ROLLOUTS, PARAMETERS = 128, 1.5e9
 """Rollouts per update, and size of the model, to which the published rates are scaled."""
 LOWEST, HIGHEST = 3e-7, 4e-6
 """Working rates of AdamW for Qwen2.5-1.5B: that of SkyRL's GSM8K recipe, and that of 2-GRPO (arXiv 2510.00977)."""
 LORA_FACTOR = 10
 """Rate of an adapter over that of whole weights."""
-SAFE, CEILING = 1e-6, 1e-2
-"""First and greatest rate of AdamW where no published rate applies."""
+CEILING = 1e-2
+"""Greatest rate of AdamW, however small the model is."""
 
 
 class RateBounds(NamedTuple):
     start: float
     low: float
     high: float
-    advice: float = math.inf
+    unmeasured: float
+    """Highest rate to which updates lead that rounding hides."""
+    advice: float
     """Highest rate to advise after an update that is too large to extrapolate from."""
 
 
-def rate_bounds(learner: LearnerSection, parameters: int, response_tokens: float, rollouts: float) -> RateBounds:
-    """Return the bounds for updates on this number of `rollouts`. Published rates are scaled by the root of that
-    number, and the highest falls with the root of the model's size."""
+def rate_bounds(batch: BatchShape, parameters: int) -> RateBounds:
+    """Return the bounds for the updates of a batch. Published rates are scaled by the root of the rollouts per update,
+    and the highest falls with the root of the model's size. Small models take far more on short responses."""
+    learner = batch.learner
     if ":" in learner.optimizer:  # its rates may have any scale
-        return RateBounds(SAFE, 0.0, 1.0)
-    adapter = LORA_FACTOR if learner.lora_rank else 1
-    factor = adapter * math.sqrt(rollouts / ROLLOUTS)
+        return RateBounds(learner.base_lr, 0.0, 1.0, 1.0, math.inf)
+    factor = (LORA_FACTOR if learner.lora_rank else 1) * math.sqrt(batch.rollouts / batch.updates / ROLLOUTS)
     low = LOWEST * factor
-    high = min(max(low, HIGHEST * factor * math.sqrt(PARAMETERS / parameters)), CEILING)
-    if parameters <= TESTED_PARAMETERS and response_tokens <= TESTED_TOKENS:
-        return RateBounds(
-            SAFE * adapter, 0.0, CEILING, 2 * high
-        )  # small models have taken more than the published rates
-    return RateBounds(low, low, high, high)
+    published = min(max(low, HIGHEST * factor * math.sqrt(PARAMETERS / parameters)), CEILING)
+    wider = max(1.0, (TESTED_PARAMETERS / parameters) ** 2 * TESTED_TOKENS / batch.tokens)
+    start, high = math.sqrt(low * published), min(wider * published, CEILING)
+    return RateBounds(start, low, high, min(wider * start, high), min(2 * published, high))

@@ -1,4 +1,4 @@
-"""The KL that a lag adds up to, against torch's optimiser and the exact divergence."""
+"""The target KL of an update, and what a lag adds up to, against torch's optimiser and the exact divergence."""
 
 from __future__ import annotations
 
@@ -8,9 +8,33 @@ import pytest
 import torch
 
 from gvm_stream.config import LearnerSection
-from gvm_stream.learner.optimizers.sampler_kl import LagLimit, drift
+from gvm_stream.learner.optimizers.target_kl import drift
 from gvm_stream.learner.trainer import Trainer
+from tests.support.simulated_rate import shape
 from tests.support.training import good_and_bad, make_config, make_model, score, train
+
+
+@pytest.mark.parametrize(
+    ("keys", "updates"),
+    [
+        ({}, 100),
+        ({"mini_batches": 8}, 800),
+        ({"mini_batches": 8, "batches": 2}, 1280 / 8),
+        ({"batches": 10**9}, 20_000 / 64),
+        ({"schedule": "constant", "batches": 30}, 20_000 / 64),
+        ({"loss": "ppo_clip", "batches": 1000}, 100),
+        ({"loss": "ppo_clip", "schedule": "constant", "batches": 1000}, 20_000 / 64),
+    ],
+)
+def test_the_updates_of_a_run_share_one_total(keys, updates):
+    assert shape(tokens=100, **keys).target_kl == pytest.approx(0.012 / updates)
+
+
+@pytest.mark.parametrize("lag", [0, 1, 2, 8])
+@pytest.mark.parametrize("tokens", [3, 300, 16_000])
+def test_no_target_takes_the_policy_beyond_the_allowed_kl_to_its_sampler(lag, tokens):
+    batch = shape(tokens, lag, rollouts=4096, mini_batches=4, loss="ppo_clip")
+    assert batch.target_kl * drift(4 * lag + 1.5, 0.9) <= 1.001 * max(0.02, 1 / tokens)
 
 
 @pytest.mark.parametrize("momentum", [0.0, 0.9, 0.95])
@@ -27,9 +51,9 @@ def test_the_drift_is_the_squared_distance_that_adamw_moves_on_noise(momentum):
 
 def test_more_momentum_and_more_steps_per_batch_each_allow_less_for_an_update():
     keys = {"betas": (0.0, 0.999)}, {}, {"optimizer": "muon"}, {"optimizer": "muon", "mini_batches": 4}
-    limits = [LagLimit.of(LearnerSection(**one), 8, 1000).update_kl for one in keys]
+    limits = [shape(1000, 8, rollouts=100_000, **one).target_kl for one in keys]
     assert limits == sorted(set(limits), reverse=True)
-    assert limits[0] == pytest.approx(0.02 / 6)
+    assert limits[0] == pytest.approx(0.02 / 8)
 
 
 def test_the_kl_to_the_sampler_is_half_the_squared_log_ratio_of_the_trained_tokens():
