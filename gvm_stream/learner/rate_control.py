@@ -100,8 +100,9 @@ class RateControl:
             self._measured.observe(moved, rate)
             if self._is_given:
                 self._given.observe(moved, rate, self._mismatch)
-            figures = (moved.kl, self._measured.state.kl) if math.isfinite(moved.kl) else (None, None)
-            self._found = BatchKl(*figures, self._found.seconds + time.monotonic() - started)
+            seconds = self._found.seconds + time.monotonic() - started
+            is_finite = math.isfinite(moved.kl)
+            self._found = BatchKl(moved.kl, self._measured.state.kl, seconds) if is_finite else BatchKl(seconds=seconds)
 
     def end_batch(self, metrics: StepMetrics) -> BatchKl:
         """A mismatch of twice its maximum shows at no cost that the policy may have moved, so the next is measured."""

@@ -408,7 +408,7 @@ class StepStats(Message, frozen=True, kw_only=True):
     update_kl_seconds: float = 0.0
     """The part of `seconds` that went into measuring it."""
     lr_warning: str = ""
-    """Sentence on a given learning rate that is too high, or on a measured one that was lowered for the lag."""
+    """Sentence on a given learning rate that is too high, or on a measured one that has just been lowered far."""
     replay_share: float = 0.0
     """Share of the batch's positive advantages that replayed responses have."""
     sampler_kl: float = 0.0

@@ -187,7 +187,7 @@ class LearnerReport(TypedDict):
     update_kl_seconds: NotRequired[float]
     """Part of `seconds` that went into measuring it."""
     lr_warning: NotRequired[str]
-    """Warning about a given learning rate that is too high, or about a measured one that was lowered for the lag."""
+    """Warning about a given learning rate that is too high, or about a measured one that has just been lowered far."""
     replay_share: NotRequired[float]
     """Share of the batch's positive advantages that replayed responses had."""
     sampler_kl: NotRequired[float]

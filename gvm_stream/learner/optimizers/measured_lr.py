@@ -93,7 +93,8 @@ class MeasuredRate:
                 f"the measured learning rate falls from {before:.2g} to {state.peak:.2g}, before its schedule: updates "
                 "moved the policy far more than they should; it rises again when they no longer do"
             )
-        state.warning *= state.due > 0
+        elif not state.due:
+            state.warning = ""
 
     def _fitting(self, moved: Movement, rate: float) -> float:
         """Return the rate that would have met the target, within the bounds. Only updates that are far too large take

@@ -313,7 +313,7 @@ def write_config(row: Row, folder: Path) -> Path:
         config["learner"] |= {"schedule": "linear", "warmup_steps": 0.002, "mask_truncated": True}
         config["learner"] |= {"mini_batches": 6, "split_groups": True}
     if row.extra == "auto_lr":
-        config["learner"] |= {"lr": "auto", "schedule": "linear"}
+        config["learner"] |= {"lr": "auto", "schedule": "linear", "max_grad_norm": "auto"}
         del config["learner"]["muon_lr"]
     if row.extra == "merge":
         config["learner"] |= {"mini_batches": 4, "merge_mini_batches": True}
