@@ -19,6 +19,8 @@ trust region tolerates larger updates."""
 TOKEN_KL, RESPONSE_KL = 0.02, 1.0
 """KL to the sampler that is allowed, in nats: per token, or per response if that is more. The first is half the square
 of PPO's clip range."""
+TYPICAL_SHARE = 0.5
+"""Share of that KL that a typical batch may have. Single batches have heavy tails."""
 
 
 def drift(steps: float, momentum: float) -> float:
@@ -54,7 +56,8 @@ class BatchShape(NamedTuple):
     def target_kl(self) -> float:
         """KL of one update, in nats per token. A rate that does not decay is one for a long run."""
         updates = self.run_updates(LONGEST_RUN if self.learner.schedule == "constant" else SHORTEST_RUN)
-        return min(RUN_KL / updates / math.sqrt(self.tokens), self.allowed_kl / self.lag_drift(self.max_lag))
+        for_lag = TYPICAL_SHARE * self.allowed_kl / self.lag_drift(self.max_lag)
+        return min(RUN_KL / updates / math.sqrt(self.tokens), for_lag)
 
     def run_updates(self, shortest: int) -> float:
         """Return the number of updates that the run counts as, if it has at least `shortest` rollouts."""

@@ -114,7 +114,7 @@ def test_the_rate_follows_another_lag_at_once():
     run = Run(1e-4, tokens=100, mini_batches=4, loss="ppo_clip", rollouts=256).train(10)
     before, run.batch = run.batch, run.batch._replace(max_lag=8)
     assert before.target_kl == pytest.approx(1.2e-4)
-    assert run.train(1).rates[-1] == pytest.approx(1e-4 * math.sqrt(0.02 / 461.8 / 1.2e-4), rel=1e-3)
+    assert run.train(1).rates[-1] == pytest.approx(1e-4 * math.sqrt(0.01 / 461.8 / 1.2e-4), rel=1e-3)
 
 
 def test_updates_that_rounding_hides_leave_a_large_model_at_the_middle_of_its_bounds():

@@ -32,9 +32,9 @@ def test_the_updates_of_a_run_share_one_total(keys, updates):
 
 @pytest.mark.parametrize("lag", [0, 1, 2, 8])
 @pytest.mark.parametrize("tokens", [3, 300, 16_000])
-def test_no_target_takes_the_policy_beyond_the_allowed_kl_to_its_sampler(lag, tokens):
+def test_no_target_takes_the_policy_beyond_half_the_allowed_kl_to_its_sampler(lag, tokens):
     batch = shape(tokens, lag, rollouts=4096, mini_batches=4, loss="ppo_clip")
-    assert batch.target_kl * drift(4 * lag + 1.5, 0.9) <= 1.001 * max(0.02, 1 / tokens)
+    assert batch.target_kl * drift(4 * lag + 1.5, 0.9) <= 0.501 * max(0.02, 1 / tokens)
 
 
 @pytest.mark.parametrize("momentum", [0.0, 0.9, 0.95])
@@ -53,7 +53,7 @@ def test_more_momentum_and_more_steps_per_batch_each_allow_less_for_an_update():
     keys = {"betas": (0.0, 0.999)}, {}, {"optimizer": "muon"}, {"optimizer": "muon", "mini_batches": 4}
     limits = [shape(1000, 8, rollouts=100_000, **one).target_kl for one in keys]
     assert limits == sorted(set(limits), reverse=True)
-    assert limits[0] == pytest.approx(0.02 / 8)
+    assert limits[0] == pytest.approx(0.01 / 8)
 
 
 def test_the_kl_to_the_sampler_is_half_the_squared_log_ratio_of_the_trained_tokens():
