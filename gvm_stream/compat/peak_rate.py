@@ -6,20 +6,17 @@ import math
 from statistics import fmean, geometric_mean
 from typing import Any
 
-import msgspec
 
-
-def migrated(content: bytes) -> bytes:
-    """Return the state of `RateControl`. A measured rate continues at its stored peak, which counts as five
+def migrated(old: dict[str, Any]) -> dict[str, Any]:
+    """Return today's state of `RateControl`. A measured rate continues at its stored peak, which counts as five
     measurements, so that it can only rise slowly."""
-    old = msgspec.msgpack.decode(content)
+    if "measured" in old:
+        return old
     peak = _peak(old) if old["setting"] == "auto" and old["bounds"] else 0.0
     measured = {"peak": peak, "fitting": [peak] * 5, "searching": False} if peak else {}
     given = {key: old[key] for key in ("entropies", "unit_rates", "saturated", "warning")}
     given["max_lag"] = (old.get("lag") or [0])[0]
-    return msgspec.msgpack.encode(
-        {"setting": old["setting"], "measured": measured, "given": given, "mismatch": old["mismatch"]}
-    )
+    return {"setting": old["setting"], "measured": measured, "given": given, "mismatch": old["mismatch"]}
 
 
 def _peak(old: dict[str, Any]) -> float:

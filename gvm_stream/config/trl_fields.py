@@ -52,7 +52,7 @@ class GrpoArguments(msgspec.Struct, frozen=True, kw_only=True):
     adam_beta2: float = 0.999
     adam_epsilon: float = 1e-8
     weight_decay: int | float = 0.0
-    max_grad_norm: int | float | None = 1.0
+    max_grad_norm: int | float | Literal["auto"] | None = 1.0
     loss_type: Literal["dapo", "grpo", "bnpo", "dr_grpo", "cispo", "luspo"] = "dapo"
     importance_sampling_level: Literal["token", "sequence"] = "token"
     epsilon: float = 0.2

@@ -342,8 +342,8 @@ def _set_aside(checkpoint: Path) -> None:
 
 
 def read_trainer_state(checkpoint: Path, state: dict[str, Any], ranks: Ranks) -> None:
-    """Replace the values of `state` by those of the checkpoint; tensors are changed in place. `state` has the keys of
-    the state that was given to `Saver.save`. Keys of ranks that did not exist when it was saved are removed."""
+    """Replace the values of `state` by those of the checkpoint; tensors are changed in place. Only keys that
+    `state` has are read, so a new trainer must have them all. Those that were not saved are removed."""
     reader = FileSystemReader(checkpoint / _TRAINER)
     saved = {key.partition(".")[0] for key in reader.read_metadata().state_dict_metadata}
     for key in [key for key in state if key not in saved]:

@@ -119,11 +119,11 @@ class RateControl:
 
     def state_dict(self) -> dict[str, Any]:
         stored = _Stored(self._learner.lr, self._measured.state, self._given.state, self._mismatch)
-        return {"rate_control": msgspec.msgpack.encode(stored)} | self._responses.state_dict()
+        return {"peak_rate": msgspec.msgpack.encode(stored)} | self._responses.state_dict()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self._responses.load_state_dict(state)
-        if content := migrated(state["peak_rate"]) if "peak_rate" in state else state.get("rate_control"):
-            stored = msgspec.msgpack.decode(content, type=_Stored)
+        if "peak_rate" in state:
+            stored = msgspec.convert(migrated(msgspec.msgpack.decode(state["peak_rate"])), _Stored)
             if stored.setting == self._learner.lr:
                 self._measured.state, self._given.state, self._mismatch = stored.measured, stored.given, stored.mismatch

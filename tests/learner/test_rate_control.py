@@ -9,14 +9,19 @@ import json
 import math
 
 import pytest
+from torch.distributed.checkpoint.state_dict_saver import save
 
 from gvm_stream.config import LearnerSection
+from gvm_stream.learner.checkpoint import read_trainer_state
 from gvm_stream.learner.optimizers.measured_lr import Movement
 from gvm_stream.learner.optimizers.target_kl import warm_up
+from gvm_stream.learner.ranks import Ranks
 from gvm_stream.learner.trainer import Trainer
 from gvm_stream.learner.update_kl import UpdateKl
 from tests.support import ROOT
 from tests.support.training import make_config, make_model, varied_groups
+
+pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled, unavailable or uninitialized")
 
 STORED = [*map(json.loads, (ROOT / "tests" / "stored" / "rates-0a835b18.jsonl").read_text().splitlines())]
 
@@ -28,6 +33,14 @@ def learner(model=None, max_lag=1, **keys):
 
 def train(trainer, batches):
     return [trainer.train(k, varied_groups(k, groups=8), lambda: None).stats for k in batches]
+
+
+def restored(trainer, state, folder):
+    """Return a new `trainer` with this state, read from a checkpoint as the learner reads it."""
+    save(state, checkpoint_id=folder / "trainer")
+    read_trainer_state(folder, read := trainer.state_dict(), Ranks())
+    trainer.load_state_dict(read)
+    return trainer
 
 
 def test_the_rate_is_back_twenty_batches_after_outliers_and_a_nan(monkeypatch):
@@ -53,11 +66,12 @@ def test_merged_steps_get_the_rate_of_as_many_configured_ones(monkeypatch):
     assert [one.lr for one in train(merged, range(3))] == [one.lr for one in train(configured, range(3))]
 
 
-def test_a_resumed_run_has_the_rates_of_an_uninterrupted_one():
+def test_a_resumed_run_has_the_rates_of_an_uninterrupted_one(tmp_path):
     whole = learner(model := make_model(), mini_batches=2, max_grad_norm="auto")
     train(whole, range(3))
-    resumed = learner(copy.deepcopy(model), mini_batches=2, max_grad_norm="auto")
-    resumed.load_state_dict(copy.deepcopy(whole.state_dict()))
+    resumed = restored(
+        learner(copy.deepcopy(model), mini_batches=2, max_grad_norm="auto"), whole.state_dict(), tmp_path
+    )
     assert [one.lr for one in train(resumed, range(3, 7))] == [one.lr for one in train(whole, range(3, 7))]
     assert resumed.state_dict()["grad_norms"] == whole.state_dict()["grad_norms"]
 
@@ -72,11 +86,10 @@ def test_a_resume_with_another_setting_forgets_the_measurements_and_the_warning(
 
 
 @pytest.mark.parametrize("stored", STORED, ids=lambda stored: stored["name"])
-def test_a_rate_of_an_earlier_release_continues_as_it_was_and_rises_only_slowly(stored):
+def test_a_rate_of_an_earlier_release_continues_as_it_was_and_rises_only_slowly(stored, tmp_path):
     train(first := learner(lr=stored["lr"]), [0])
-    state = {key: value for key, value in first.state_dict().items() if key != "rate_control"}
-    (resumed := learner(lr=stored["lr"])).load_state_dict(state | {"peak_rate": bytes.fromhex(stored["state"])})
-    stats = train(resumed, range(1, 5))
+    state = first.state_dict() | {"peak_rate": bytes.fromhex(stored["state"])}
+    stats = train(restored(learner(lr=stored["lr"]), state, tmp_path), range(1, 5))
     assert stats[0].lr_warning == stored["warning"]
     if stored["lr"] == "auto":
         peaks = [one.lr / warm_up(LearnerSection(), step) / stored["peak"] for step, one in enumerate(stats, 1)]

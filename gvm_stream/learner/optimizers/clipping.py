@@ -33,7 +33,7 @@ class GradientClipping:
         return norm
 
     def state_dict(self) -> dict[str, Any]:
-        return {"grad_norms": msgspec.msgpack.encode([*self._norms])} if self._norms else {}
+        return {"grad_norms": msgspec.msgpack.encode([*self._norms])} if self._max_norm == "auto" else {}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         if "grad_norms" in state:

@@ -48,8 +48,8 @@ class RateState(msgspec.Struct):
     """Number of batches to come that are all measured. A measurement far from the peak sets it back to `WINDOW`."""
     searching: bool = True
     """Whether `due` has never been 0."""
-    entropy: float = 0.0
-    """Entropy at the first measurement."""
+    entropies: list[float] = []
+    """Entropies of the first measurements."""
     warning: str = ""
     """Sentence on a cut by the greatest factor, until the measurements are as expected again."""
 
@@ -100,8 +100,8 @@ class MeasuredRate:
         """Return the rate that would have met the target, within the bounds. Only updates that are far too large take
         it below them. A policy that has lost its entropy moves little, which is no reason for a higher rate."""
         state, bounds, entropy = self.state, self._bounds, max(moved.entropy, MIN_ENTROPY)
-        state.entropy = state.entropy or entropy
-        kl = max(moved.kl, moved.error) * max(1.0, state.entropy / (FAR * entropy))
+        state.entropies = [*state.entropies, entropy][:WINDOW]
+        kl = max(moved.kl, moved.error) * max(1.0, median_low(state.entropies) / (FAR * entropy))
         fitting = rate * math.sqrt(state.kl / kl) if kl else math.inf
         if moved.kl <= moved.error:  # rounding hides the update, so this is only a lower bound
             fitting = max(fitting, state.peak, min(FAR * state.peak, bounds.unmeasured))

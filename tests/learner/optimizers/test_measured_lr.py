@@ -46,6 +46,13 @@ def test_a_policy_that_loses_its_entropy_and_hardly_moves_gets_less_than_twice_t
     assert max(run.train(1000).rates) < 2e-4
 
 
+def test_a_first_entropy_that_is_an_outlier_does_not_lower_the_rate():
+    run = Run(1e-4)
+    run.entropy = 10 * ENTROPY
+    run.train(1).entropy = ENTROPY
+    assert run.train(BATCHES).rates[-1] == pytest.approx(1e-4)
+
+
 def test_the_rate_falls_within_five_batches_rises_slowly_and_warns_meanwhile():
     run = Run(1e-4).train(40)
     run.fitting = 1e-5
