@@ -426,3 +426,11 @@ def test_switching_off_what_a_run_never_does_gets_no_note(translated):
 def test_a_dict_as_args_takes_the_fields_of_an_older_trl(translated):
     config, _ = translated(args={"max_prompt_length": 40, "warmup_ratio": 0.1, "max_steps": 50})
     assert (config.data.max_prompt_tokens, config.learner.warmup_steps) == (40, 5)
+
+
+@pytest.mark.parametrize(
+    ("call", "limit"),
+    [({}, "auto"), ({"max_grad_norm": 2}, 2), ({"args": {}}, 1), ({"args": {}, "max_grad_norm": "auto"}, "auto")],
+)
+def test_the_default_recipe_clips_only_outliers_unless_the_call_has_a_limit(translated, call, limit):
+    assert translated(recipe="recommended", **call)[0].learner.max_grad_norm == limit
