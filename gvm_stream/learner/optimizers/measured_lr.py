@@ -1,7 +1,8 @@
 """The peak learning rate of `learner.lr = "auto"`: one bounded controller.
 
 The KL of an update grows with the square of its rate, so each measurement tells which rate would meet the target. The
-peak moves towards the median of the last five such rates, quickly downwards and slowly upwards.
+peak moves towards the median of these rates, quickly downwards and slowly upwards. If the last five are far from that
+median, they alone count.
 """
 
 from __future__ import annotations
@@ -14,8 +15,10 @@ import msgspec
 
 from gvm_stream.learner.optimizers.lr_bounds import RateBounds
 
-WINDOW, EVERY = 5, 20
-"""Number of measurements whose median counts, and number of batches between measurements while all is as expected."""
+MEMORY, WINDOW = 25, 5
+"""Number of measurements that are kept, and number of the last ones that can overrule them."""
+EVERY = 20
+"""Number of batches between measurements while all are as expected."""
 FAR = 3.0
 """Factor from which two rates are far apart, and the greatest by which a measurement lowers the peak."""
 RISE, SEARCH = 1.3, 30.0
@@ -82,11 +85,13 @@ class MeasuredRate:
             state.due = max(state.due, 1)
             return
         before, fitting = self.peak, self._fitting(moved, rate)
-        recent = [*state.fitting, fitting][-WINDOW:]
+        rates = [*state.fitting, fitting][-MEMORY:]
         if state.fitting or moved.kl > moved.error:  # lower bounds would only hold the search back
-            state.fitting = recent
-        state.peak = min(max(median_low(recent), before / FAR), before * (SEARCH if state.searching else RISE))
-        state.due = max(0, state.due - 1) if before / FAR < fitting < before * FAR else WINDOW
+            state.fitting = rates
+        usual, recent = median_low(rates), median_low(rates[-WINDOW:])
+        wanted = usual if _is_near(recent, usual) else recent
+        state.peak = min(max(wanted, before / FAR), before * (SEARCH if state.searching else RISE))
+        state.due = max(0, state.due - 1) if _is_near(fitting, before) else WINDOW
         state.searching &= state.due > 0
         if not state.searching and state.peak <= before / FAR:
             state.warning = (
@@ -106,3 +111,7 @@ class MeasuredRate:
         if moved.kl <= moved.error:  # rounding hides the update, so this is only a lower bound
             fitting = max(fitting, state.peak, min(FAR * state.peak, bounds.unmeasured))
         return min(max(fitting, min(bounds.low, FAR * fitting)), bounds.high)
+
+
+def _is_near(rate: float, other: float) -> bool:
+    return other / FAR < rate < other * FAR

@@ -78,6 +78,15 @@ def test_the_rate_is_back_twenty_batches_after_outliers(start, kl, count):
     assert 1e-4 / 1.5 < run.train(20).rates[-1] < 1.5e-4
 
 
+def test_with_noisy_measurements_the_rate_is_nearly_always_back_after_outliers():
+    def ratio(run):
+        before = run.train(40).rates[-1]
+        outlier = Movement(100 * run.kl, ENTROPY)
+        return run.inject(outlier, outlier, Movement(math.nan, ENTROPY)).train(20).rates[-1] / before
+
+    assert np.mean([1 / 1.5 < ratio(Run(1e-4, noise=NOISE, seed=seed)) < 1.5 for seed in range(300)]) > 0.95
+
+
 def test_a_policy_that_does_not_move_ends_the_search_at_the_ceiling():
     run = Run(math.inf).train(BATCHES)
     assert run.rates[-1] == run.bounds.high == 0.01
