@@ -258,7 +258,7 @@ def test_two_ranks_write_the_bytes_of_safetensors_to_shared_memory_without_gathe
 def test_two_ranks_measure_the_learning_rate_of_one(two_ranks: Path) -> None:
     first, second = (torch.load(two_ranks / f"rates-{rank}.pt") for rank in range(2))
     assert first == second == pytest.approx(measured_rates(Ranks()), rel=0.02)
-    assert first[-1] > 10 * first[0]
+    assert first[-1] > 2 * first[0]  # the first batch already has an update after the first measurement
 
 
 def test_two_ranks_measure_the_variance_of_the_whole_gradient(two_ranks: Path) -> None:
