@@ -714,7 +714,7 @@ class OnlineAllocator:
         if (step := self._next_step()) is None:
             return False
         planned = self.planner.plan_batch(self.prompts, step, self._versions[-1], self._scheduler.is_busy)
-        if not planned:
+        if not (planned := self.planner.review(planned)):
             return False
         self._scheduler.open_batch(step, self._min_version(step), planned)
         return True

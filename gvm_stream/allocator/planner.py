@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any, Literal, NamedTuple, Protocol
 
@@ -19,7 +20,7 @@ from gvm_stream.allocator.costs import Costs, TimeModel, is_amount
 from gvm_stream.allocator.estimates.features import Encoded
 from gvm_stream.allocator.estimates.population import HeldOutOutcomes
 from gvm_stream.allocator.estimates.table import Estimates
-from gvm_stream.allocator.objectives import weights
+from gvm_stream.allocator.objectives import Objective, weights
 from gvm_stream.allocator.open_group import OpenBatch, OpenGroup, PlannedGroup
 from gvm_stream.allocator.policies.base import Policy, PromptStats
 from gvm_stream.allocator.policies.stopping_rule import StoppingRule
@@ -73,6 +74,9 @@ class OpenWork(Protocol):
     def batch(self, step: int) -> tuple[ClosedGroup, ...] | None: ...
 
 
+Review = Callable[[list[PlannedGroup]], list[PlannedGroup]]
+
+
 class GroupPlanner(ABC):
     """Applies a policy. A plan depends only on earlier groups, and on (seed, step)."""
 
@@ -104,6 +108,16 @@ class GroupPlanner(ABC):
         self.shadow_share = settings.shadow_uniform
         """Share of the groups that are controls on uniformly drawn prompts."""
         self.control_rollouts = settings.control_rollouts
+        self.review: Review = list
+        """Gets the plan of each new batch, and returns the one to carry out."""
+
+    @contextmanager
+    def reviewed_by(self, review: Review) -> Iterator[None]:
+        self.review = review
+        try:
+            yield
+        finally:
+            self.review = list
 
     # --- decisions ---
 
@@ -182,10 +196,11 @@ class GroupPlanner(ABC):
         return PromptStats(
             prompts=prompts,
             posterior=posterior,
+            prior=e.prior_of(prompts, version) if self.capabilities.draws_prompts else None,
             grad_sq_norm_success=success,
             grad_sq_norm_failure=failure,
             cost=cost,
-            weight=weights(s.objective, posterior.mean(), s.coefficient)
+            weight=weights(self.objective, posterior.mean(), s.coefficient)
             * self.policy.unwrapped().objective_factors(posterior),
             groups=e.groups(prompts),
             version=version,
@@ -202,6 +217,10 @@ class GroupPlanner(ABC):
             prompt_tokens=e.prompt_tokens(prompts),
             time=self.time_model(self.costs) if self.costs else None,
         )
+
+    @property
+    def objective(self) -> Objective:
+        return self.settings.objective
 
     def time_model(self, costs: Costs) -> TimeModel:
         rollouts = self.settings.budget.rollouts

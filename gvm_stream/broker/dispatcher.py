@@ -42,6 +42,7 @@ from gvm_stream.broker.journal import (
 )
 from gvm_stream.broker.outgoing import OutgoingMessages
 from gvm_stream.broker.peers import Lease, Peer
+from gvm_stream.broker.plans import recording
 from gvm_stream.broker.recovery import initial_state, recover
 from gvm_stream.broker.rollout_log import RolloutReservoir
 from gvm_stream.broker.run_state import Effects
@@ -181,10 +182,11 @@ class Dispatcher:
             if not self.state.can_issue(peer.version):
                 continue
             slots = min(peer.credits, ORDER_CHUNK)
-            items = self.state.apply_asked(peer.key, slots, peer.version)
+            with recording(self.state.allocator.planner) as plans:
+                items = self.state.apply_asked(peer.key, slots, peer.version)
             choices = self._outgoing.choices(items)
             self.state.apply_choices(choices)
-            self._note(Asked(peer.key, slots, peer.version, len(items), choices))
+            self._note(Asked(peer.key, slots, peer.version, len(items), choices, tuple(plans)))
             if not items:
                 continue
             for item in items:

@@ -8,9 +8,9 @@ from gvm_stream.allocator.types import Outcome
 from gvm_stream.broker.costs.meter import MeasuredCosts
 from gvm_stream.wire.messages import StepDone
 
-REVISION = 5
+REVISION = 6
 """Revision of the rules by which entries change the state. A journal is replayed by the rules that it was written with,
-so a rule that changes plans needs a new revision."""
+so a change of these needs a new revision. A change of the plans of new batches needs none, since `Asked` has them."""
 
 
 class _Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -30,6 +30,8 @@ class Asked(_Entry, tag="ask", frozen=True, array_like=True, gc=False):
     configuration."""
     choices: tuple[tuple[int, int, int], ...] = ()
     """(batch, group, result of `PromptMethod.choose`) of the groups that began with these items."""
+    plans: tuple[bytes, ...] | None = None
+    """Plans of the batches that began with these items, as in `plans.py`; None up to revision 5."""
 
 
 class AttemptResult(_Entry, frozen=True, array_like=True, gc=False):

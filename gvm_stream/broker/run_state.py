@@ -60,6 +60,7 @@ from gvm_stream.broker.journal import (
     Upgraded,
     WeightsPublished,
 )
+from gvm_stream.broker.plans import replaying
 from gvm_stream.checks.groups import MIN_GROUP
 from gvm_stream.compat import replay
 from gvm_stream.config import Config, step_budget
@@ -157,7 +158,8 @@ class RunState:
         """Apply an entry of the journal. Raise StreamError or ValueError if it does not fit the state."""
         match entry:
             case Asked():
-                items = self.apply_asked(entry.owner, entry.slots, entry.version)
+                with replaying(self.allocator.planner, entry.plans):
+                    items = self.apply_asked(entry.owner, entry.slots, entry.version)
                 if len(items) != entry.issued:
                     raise StreamError(
                         f"the journal does not fit the configuration: {entry.issued} rollouts were issued, now "

@@ -17,7 +17,6 @@ import numpy as np
 from gvm_stream.allocator.adaptive.baseline import PriorBaseline
 from gvm_stream.allocator.adaptive.curriculum import curriculum_weights
 from gvm_stream.allocator.adaptive.feedback import CurriculumState
-from gvm_stream.allocator.adaptive.planner import AdaptivePlanner
 from gvm_stream.allocator.adaptive.rule import Candidates, Forecast, TargetRule
 from gvm_stream.allocator.adaptive.variance import predicted_variance
 from gvm_stream.allocator.arrays import Floats, Ints
@@ -30,6 +29,7 @@ from gvm_stream.allocator.selection.states import prompt_states
 from gvm_stream.allocator.statistics.reward_scale import MIN_ALIKE, MIN_MIXED, TOLERANCE, WINDOW, RecentRewards
 from gvm_stream.allocator.statistics.sampling_variance import GroupVariance, SampledGroup
 from gvm_stream.allocator.types import ClosedGroup, Member
+from gvm_stream.compat.second_rule import SecondAdaptivePlanner
 from gvm_stream.reward_signal import SAME_REWARD, GroupRewards, RewardScale
 
 STANDARD_ERRORS = 2.0
@@ -120,7 +120,7 @@ class FirstCandidates(Candidates):
         return self.sensitivity**2 / (self.prior_strength + n - 1)
 
 
-class FirstAdaptivePlanner(AdaptivePlanner):
+class FirstAdaptivePlanner(SecondAdaptivePlanner):
     def plan_batch(
         self,
         prompts: Prompts,

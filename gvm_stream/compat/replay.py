@@ -1,7 +1,7 @@
 """The rules of earlier releases, for the replay of their journals.
 
-A journal holds inputs, not plans, so it leads to the stored state only under the rules that it was written with. The
-broker switches to the present rules with the entries `TrendsBegan` and `Upgraded`.
+Up to revision 5, a journal holds no plans, so it leads to the stored state only under the rules that it was written
+with. The broker switches to the present rules with the entries `TrendsBegan` and `Upgraded`.
 """
 
 from __future__ import annotations
@@ -22,8 +22,15 @@ from gvm_stream.allocator.types import (
     Scored,
 )
 from gvm_stream.compat.first_rule import FirstAdaptivePlanner, FirstRecentRewards
+from gvm_stream.compat.second_rule import SecondAdaptivePlanner, SecondRecentRewards
 from gvm_stream.estimators.advantages import PosteriorBaseline
 from gvm_stream.methods import Methods
+
+_RULES: list[tuple[type[AdaptivePlanner], type[RecentRewards]]] = [
+    (FirstAdaptivePlanner, FirstRecentRewards),
+    (SecondAdaptivePlanner, SecondRecentRewards),
+    (AdaptivePlanner, RecentRewards),
+]
 
 
 class JournalRules(NamedTuple):
@@ -42,7 +49,9 @@ class JournalRules(NamedTuple):
     controls_meet_target: bool = True
     """Under the budget `variance`, control groups have the size that meets the target."""
     corrected_rule: bool = True
-    """The adaptive rule and the scales of rewards are the present ones, and not those of `first_rule.py`."""
+    """The adaptive rule and the scales of rewards are not those of `first_rule.py`."""
+    recorded_plans: bool = True
+    """They are not those of `second_rule.py` either, and learned estimates have offsets by label."""
 
     def configure(self, allocator: OnlineAllocator, methods: Methods) -> None:
         allocator.estimates.max_tokens = methods.max_cost if self.counts_judge_cost else methods.max_sampling_cost
@@ -53,21 +62,26 @@ class JournalRules(NamedTuple):
         sized = self.controls_meet_target or settings.variance_target
         planner.control_rollouts = settings.control_rollouts if sized else settings.budget.rollouts
         planner.floors_by_task = self.corrected_rule
-        rewards = RecentRewards if self.corrected_rule else FirstRecentRewards
+        rule, rewards = _RULES[self.corrected_rule + self.recorded_plans]
         planner.recent_rewards = rewards(*msgspec.structs.astuple(planner.recent_rewards))
         if isinstance(planner, AdaptivePlanner):  # the scheduler and the monitor hold this object, too
-            planner.__class__ = AdaptivePlanner if self.corrected_rule else FirstAdaptivePlanner
+            planner.__class__ = rule
+        if settings.learns:
+            allocator.estimates.population.calibrated = self.recorded_plans
         if isinstance(planner, PolicyPlanner):
             by_prior = self.reward_scale and isinstance(advantage, PosteriorBaseline)
             planner.signal_threshold = cast("PosteriorBaseline", advantage).threshold if by_prior else math.inf
 
 
 def rules_of(revision: int) -> JournalRules:
-    """Return the rules of a revision. Journals up to 14a68be have revision 0, those of 079d087b 1, and those of
-    0c76aed3 4."""
+    """Return the rules of a revision. Journals up to 14a68be have revision 0, those of 079d087b 1, those of
+    0c76aed3 4, and those of 0a835b18 5."""
     if revision >= 1:
         return JournalRules(
-            reward_scale=revision >= 2, controls_meet_target=revision >= 3, corrected_rule=revision >= 5
+            reward_scale=revision >= 2,
+            controls_meet_target=revision >= 3,
+            corrected_rule=revision >= 5,
+            recorded_plans=revision >= 6,
         )
     return JournalRules(
         counts_judge_cost=False,
@@ -78,6 +92,7 @@ def rules_of(revision: int) -> JournalRules:
         reward_scale=False,
         controls_meet_target=False,
         corrected_rule=False,
+        recorded_plans=False,
     )
 
 

@@ -151,8 +151,9 @@ class LearnerSection(msgspec.Struct, frozen=True, dict=True, kw_only=True, forbi
     merge_mini_batches: Annotated[
         bool,
         Meta(
-            description="Make fewer optimiser steps than `mini_batches`, but at least two, if computing the prompts' "
-            "common prefix again in the further ones would add over a tenth to the batch's tokens."
+            description="Make fewer optimiser steps than `mini_batches` if the lag would otherwise lower a measured "
+            "learning rate, or if computing the prompts' common prefix in more than two would add over a tenth to the "
+            "batch's tokens."
         ),
     ] = False
     split_groups: Annotated[

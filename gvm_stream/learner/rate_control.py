@@ -69,15 +69,17 @@ class RateControl:
         """Return the rate of optimiser step `step`, counted from 0, before the schedule."""
         return self._learner.base_lr if self._is_given else self._measured.peak * warm_up(self._learner, step)
 
+    def affordable_updates(self, batches: int, groups: Sequence[SampleGroup], most: int) -> int:
+        """Return the number of optimiser steps that the lag allows on a batch. A given rate was tuned for the most."""
+        shape = self._shape(batches, groups, most)
+        return shape.within_lag().updates if shape and not self._is_given else most
+
     def begin_batch(self, batch: int, batches: int, groups: Sequence[SampleGroup], updates: int) -> None:
         """`batches` is the length of the run, as far as it is known, and `updates` the number of this batch's optimiser
         steps."""
-        lengths = [one.num_loss_tokens for group in groups for one in group.rollouts]
         self._batch, self._groups, self._trained, self._found = batch, groups, set(), BatchKl()
-        if lengths:
-            lag = self._config.allocation.max_lag
-            shape = BatchShape(self._learner, len(lengths), max(1, fmean(lengths)), updates, batches, lag)
-            bounds = rate_bounds(shape, self._parameters)
+        if shape := self._shape(batches, groups, updates):
+            bounds = rate_bounds(shape)
             self._measured.begin_batch(shape.target_kl, bounds)
             self._given.begin_batch(shape, bounds)
 
@@ -116,6 +118,12 @@ class RateControl:
         self._responses.remember(self._groups, self._batch)
         self._groups, self._logged = (), self.warning
         return self._found
+
+    def _shape(self, batches: int, groups: Sequence[SampleGroup], updates: int) -> BatchShape | None:
+        if not (lengths := [one.num_loss_tokens for group in groups for one in group.rollouts]):
+            return None
+        lag, tokens = self._config.allocation.max_lag, max(1, fmean(lengths))
+        return BatchShape(self._learner, len(lengths), tokens, updates, batches, lag, self._parameters)
 
     def state_dict(self) -> dict[str, Any]:
         stored = _Stored(self._learner.lr, self._measured.state, self._given.state, self._mismatch)

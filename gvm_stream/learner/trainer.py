@@ -126,8 +126,11 @@ class Trainer:
         learner = self._config.learner
         measured = bool(learner.measure_every) and step % learner.measure_every == 0
         at_random = measured or learner.gradient_agreement  # both compare the gradients of independent prompts
-        most = learner.mini_batches
-        updates = affordable_steps(plan.rows, most) if learner.merge_mini_batches else most
+        updates = learner.mini_batches
+        if learner.merge_mini_batches:
+            updates = self._control.affordable_updates(
+                steps or self._config.run.steps, decoded, affordable_steps(plan.rows, updates)
+            )
         if learner.split_groups:
             dealt = deal_rollouts(decoded, plan, updates, step)
         else:

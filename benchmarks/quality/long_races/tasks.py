@@ -12,9 +12,11 @@ from typing import Any, NamedTuple
 from benchmarks.common import sources
 from benchmarks.common import tasks as real
 from benchmarks.common.sources import Row
+from benchmarks.quality.long_races import instructions
 from benchmarks.quality.long_races.noisy import warm_up as with_words
 from benchmarks.quality.long_races.noisy import with_dead_prompts, without_dead_prompts
 from benchmarks.quality.long_races.rewards import same_result, same_text
+from benchmarks.quality.long_races.skills import WARM_UP_STEPS, warm_up_rows
 from benchmarks.quality.long_races.supervised import cut_and_warmed_up
 from examples.arithmetic import chains
 
@@ -98,6 +100,15 @@ def noisy(folder: Path) -> Splits:
     return arithmetic(folder)
 
 
+def constraints(folder: Path) -> Splits:
+    """Return the prompts of `instructions`. Each split has its own topics."""
+    return Splits(instructions.training_rows(), instructions.tuning_rows(), instructions.proof_rows(), [])
+
+
+def skills(folder: Path) -> Splits:
+    return constraints(folder)._replace(warm_up=warm_up_rows())
+
+
 def _described(chain: chains.Chain) -> Row:
     hard_steps = sum(map(chains.Step.is_hard, chain.steps, chain.totals))
     return {"kind": str(chain.level), "solution": chains.correct_demonstration(chain), "hard_steps": hard_steps}
@@ -111,6 +122,7 @@ SLOTS, CALLS = real.TASKS["slots"], real.TASKS["calls"]
 ARITHMETIC_MODEL = str(Path(chains.__file__).with_name("model"))
 SPANS = Task(spans, same_text, 14, warm_up=partial(cut_and_warmed_up, steps=200), pool=first(12_000))
 NOISY = Task(noisy, same_result, 110, ARITHMETIC_MODEL, with_words, sampled_prompts=32)
+SKILLS_WARM_UP = partial(cut_and_warmed_up, steps=WARM_UP_STEPS)
 TASKS = {
     "spans": SPANS,
     "roles": Task(roles, same_text, 6, warm_up=partial(cut_and_warmed_up, steps=55), pool=first(12_000)),
@@ -118,6 +130,8 @@ TASKS = {
     "noisy": NOISY,
     "noisy_dead": NOISY._replace(pool=with_dead_prompts),
     "noisy_alive": NOISY._replace(pool=without_dead_prompts),
+    "skills": Task(skills, instructions.follows, 32, warm_up=SKILLS_WARM_UP, sampled_prompts=120),
+    "instructions": Task(constraints, instructions.follows, 48, real.MODEL, sampled_prompts=24),
     "slots": Task(slots, SLOTS.reward, SLOTS.max_tokens, real.MODEL, sampled_prompts=64),
     "calls": Task(calls, CALLS.reward, CALLS.max_tokens, real.MODEL, sampled_prompts=64),
 }

@@ -1,9 +1,9 @@
 """The curriculum of the adaptive rule: which prompts it prefers, and how strongly.
 
     signal      = E[p (1 - p)], plus the variance of graded rewards among successes and among failures
-    preference  ~ (signal / tokens ** COST_POWER) ** exponent, above a floor, and with the mean 1
+    preference  = the share that a prompt keeps, plus the rest in proportion to (signal / tokens ** COST_POWER) ** exponent
 
-The strength is from 0 to 1, and follows the gain in signal per token that the estimates predict for the preferences.
+The strength is from 0 to 1, and follows the gain in signal per token that the preferences are expected to have.
 """
 
 from __future__ import annotations
@@ -18,6 +18,10 @@ from gvm_stream.allocator.selection.inclusion import capped_shares
 if TYPE_CHECKING:  # `policies` imports the rule, to register it
     from gvm_stream.allocator.policies.base import PromptStats
 
+LEARNABLE = 0.01
+"""Pass rate down to which hard prompts keep their share. An estimate gets there after about a hundred failures."""
+HARD_SHARE = 0.5
+"""Greatest part of the draws that are divided up which goes to hard prompts for that reason."""
 COST_POWER = 0.75
 MIN_PREFERENCE, MAX_PREFERENCE = 0.02, 16.0
 """Bounds on the weight of a prompt, relative to the average one."""
@@ -32,11 +36,13 @@ STRENGTH_GAINS = 1.05, 1.25
 def preferences(stats: PromptStats, strata: Ints, exponent: float) -> Floats:
     """Return the curriculum weights at full strength [B], whose mean is 1 in each stratum. A success counts the same in
     every task, whatever its reward."""
-    signal = _signal(stats)
+    signal, as_hard = _signal(stats), _share_as_hard(stats, exponent)
     value, found = (signal / (stats.cost + stats.group_cost / 2) ** COST_POWER) ** exponent, np.empty(len(signal))
     for own in (strata == stratum for stratum in np.unique(strata)):
-        floor = MIN_PREFERENCE + KEPT_SHARE * (signal[own] / signal[own].max()) ** exponent
-        found[own] = floor + capped_shares(value[own], (1 - floor).sum(), MAX_PREFERENCE - floor)
+        kept = MIN_PREFERENCE + KEPT_SHARE * (signal[own] / signal[own].max()) ** exponent
+        more, most = np.maximum(as_hard[own] - kept, 0), HARD_SHARE * (1 - kept).sum()
+        kept += more * most / max(more.sum(), most)
+        found[own] = kept + capped_shares(value[own], (1 - kept).sum(), MAX_PREFERENCE - kept)
     return found
 
 
@@ -45,9 +51,11 @@ def curriculum_weights(preferences: Floats, strength: float) -> Floats:
     return 1 + strength * (preferences - 1)
 
 
-def expected_gain(stats: PromptStats, preferences: Floats) -> float:
-    """Return the signal per token of a draw by these preferences, relative to a uniform draw."""
-    return float(np.average(preferences, weights=_signal(stats)) / np.average(preferences, weights=stats.cost))
+def expected_gain(stats: PromptStats, preferences: Floats, reliability: float = 1.0) -> float:
+    """Return the signal per token of a draw by these preferences, relative to a uniform draw. The preferences follow
+    the errors of the estimates too, so differences in signal count only by their `reliability`, from 0 to 1."""
+    signal = 1 + reliability * (np.average(preferences, weights=_signal(stats)) - 1)
+    return float(signal / np.average(preferences, weights=stats.cost))
 
 
 def strength_at(gain: float) -> float:
@@ -58,3 +66,11 @@ def strength_at(gain: float) -> float:
 
 def _signal(stats: PromptStats) -> Floats:
     return np.minimum(stats.posterior.reward_variance() + (stats.grades.within if stats.grades else 0), MAX_SIGNAL)
+
+
+def _share_as_hard(stats: PromptStats, exponent: float) -> Floats:
+    """Return the least preferences [B] of hard prompts. Similar prompts that seldom succeed may be a skill of their own,
+    so together they keep nearly their whole share, down to `LEARNABLE`. They divide it by their own pass rates."""
+    own, alike = stats.posterior.mean(), (stats.prior or stats.posterior).mean()
+    together = ((1 - np.maximum(own, alike)) * np.minimum(alike / LEARNABLE, 1)) ** exponent
+    return np.minimum(together * own / alike, MAX_PREFERENCE)

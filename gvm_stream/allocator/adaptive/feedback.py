@@ -12,7 +12,7 @@ from gvm_stream.allocator.adaptive.rule import TargetProgress
 from gvm_stream.allocator.adaptive.variance import PromptEvidence, VarianceModel
 from gvm_stream.allocator.estimates.table import Estimates
 from gvm_stream.allocator.policies import PromptStats
-from gvm_stream.allocator.statistics.reward_scale import RECENT_REWARDS
+from gvm_stream.allocator.statistics.reward_scale import RARE, RARE_AGAIN, RECENT_REWARDS
 from gvm_stream.allocator.statistics.sampling_variance import GroupVariance
 
 PRIOR_ROLLOUTS, PRIOR_NORMS = 1.0, 0.25
@@ -23,6 +23,10 @@ MAX_CORRECTION = math.log(4)
 MAX_CHANGE = 4.0
 """Greatest factor by which a batch counts more or less than usual, so that no outlier outweighs all others."""
 UNIT_RATE = 0.1
+SHRINKAGE = 0.1
+"""Sum of squares of predicted signals that counts as refuted, so that a few lucky groups show no reliability."""
+RELIABILITY_GROUPS = 2048
+"""Number of groups after which the weight of one in the reliability has decayed to 1/e."""
 
 
 class CurriculumState(msgspec.Struct):
@@ -30,6 +34,25 @@ class CurriculumState(msgspec.Struct):
     """Statistics that only the replay of journals up to revision 4 uses."""
     expected: float = 1.0
     """Gain of the full curriculum, as estimated for the newest batch."""
+    predicted: float = 0.0
+    observed: float = 0.0
+    """Discounted sum of squares of the predicted signals of groups, and their covariation with the observed ones."""
+    tested: bool = False
+
+    @property
+    def reliability(self) -> float:
+        """Share of the predicted differences in signal that later outcomes have shown, from 0 to 1. Before the first
+        outcomes, differences come from the user or from an evaluation, and count in full."""
+        return min(max(self.observed / (self.predicted + SHRINKAGE), 0.0), 1.0) if self.tested else 1.0
+
+    def observe(self, groups: Sequence[tuple[tuple[float, float], Sequence[bool]]]) -> None:
+        """Take a batch: the Beta parameters with which each group was planned, and the successes of its first round."""
+        if signals := [_signals(*prior, successes) for prior, successes in groups if successes]:
+            predicted, observed = np.array(signals).T
+            deviations, keep = predicted - predicted.mean(), math.exp(-len(signals) / RELIABILITY_GROUPS)
+            self.predicted = keep * self.predicted + float(deviations @ deviations)
+            self.observed = keep * self.observed + float(deviations @ observed)
+            self.tested = True
 
 
 class RuleFeedback(msgspec.Struct):
@@ -53,6 +76,8 @@ class RuleFeedback(msgspec.Struct):
     """Discounted numbers of the rollouts that have ended, and of those without a verdict."""
     calibration: float = 1.0
     """Variance of real gradients over that by the squared norms. A given target is divided by it."""
+    lacks_verdicts: bool = False
+    """True from a share `RARE` of missing verdicts on, until it has fallen to `RARE_AGAIN`."""
 
     @property
     def missing_share(self) -> float:
@@ -61,6 +86,7 @@ class RuleFeedback(msgspec.Struct):
     def count_verdicts(self, rollouts: int, missing: int) -> None:
         keep = math.exp(-rollouts / RECENT_REWARDS)
         self.rollouts, self.missing = keep * self.rollouts + rollouts, keep * self.missing + missing
+        self.lacks_verdicts = self.missing_share > (RARE_AGAIN if self.lacks_verdicts else RARE)
 
     def observe(
         self, target: float, groups: Sequence[tuple[GroupVariance, TargetProgress | None]], *, pooled: bool = False
@@ -102,6 +128,12 @@ class RuleFeedback(msgspec.Struct):
         columns = *stats.posterior.matched(), stats.cost, rollouts, norm, PRIOR_NORMS + norms, *(stats.grades or (1, 0))
         table = np.column_stack(np.broadcast_arrays(*columns, self.norm_unit, estimates.rewards.unit))
         return [PromptEvidence(*row) for row in table.tolist()]
+
+
+def _signals(a: float, b: float, successes: Sequence[bool]) -> tuple[float, float]:
+    """Return E[p (1 - p)] under Beta(a, b), and an estimate from the outcomes that has this mean if the prior is right."""
+    p, within, n, k = a / (a + b), (a + b) / (a + b + 1), len(successes), sum(successes)
+    return within * p * (1 - p), k * (n - k) / n / (n - 1) if n > 1 else within * (k - p) ** 2
 
 
 def _running_mean(usual: float, value: float) -> tuple[float, float]:

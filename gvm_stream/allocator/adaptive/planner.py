@@ -28,6 +28,7 @@ from gvm_stream.allocator.adaptive.variance import PromptEvidence, predicted_var
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.coefficients import rloo, weighted_rloo
 from gvm_stream.allocator.estimates.table import Estimates
+from gvm_stream.allocator.objectives import Objective, Own, Power
 from gvm_stream.allocator.open_group import Missing, OpenBatch, OpenGroup, PlannedGroup
 from gvm_stream.allocator.planner import PRIOR_SAMPLE, Decision, GroupCoefficients, GroupPlanner, OpenWork
 from gvm_stream.allocator.policies.base import Policy, PromptStats
@@ -36,13 +37,15 @@ from gvm_stream.allocator.selection.draw import SELECTION_STREAM, Selection
 from gvm_stream.allocator.selection.states import SOLVED, prompt_states
 from gvm_stream.allocator.settings import Settings
 from gvm_stream.allocator.statistics.grades import Grades
-from gvm_stream.allocator.statistics.reward_scale import RARE, RewardLevels
+from gvm_stream.allocator.statistics.reward_scale import RewardLevels
 from gvm_stream.allocator.statistics.sampling_variance import GroupVariance
 from gvm_stream.allocator.types import ClosedGroup
 from gvm_stream.reward_signal import GroupRewards
 
 log = logging.getLogger(__name__)
 
+OBJECTIVE = Power(a=0.5, cap=2.0)
+"""Default objective with a curriculum: the mean of sqrt(p), in which a rare success counts more than a frequent one."""
 PASS_OR_FAIL = "comes from the estimated pass rate, because the rewards have two values"
 MIN_REWARD_VARIANCE = 0.01
 """Mean of p (1 - p) below which a given target refers to a pool with this mean. Equal groups have next to no variance
@@ -133,10 +136,15 @@ class AdaptivePlanner(GroupPlanner):
             groups.append(PlannedGroup(*required, bool(control), None, between, sampling_prob, rule))
         return groups
 
+    @property
+    def objective(self) -> Objective:
+        given = self.settings.objective
+        return OBJECTIVE if self.policy.curriculum and given == Own() else given
+
     def reward_levels(self) -> RewardLevels:
         """Return the rewards that the baseline may count on. To leave a response out gives it the baseline as its
         reward. So while verdicts are missing there is no gap, and the baseline is the mean of the others."""
-        levels, leave_one_out = self.recent_rewards.usual(), self.leave_one_out or self.feedback.missing_share > RARE
+        levels, leave_one_out = self.recent_rewards.usual(), self.leave_one_out or self._lacks_verdicts
         return levels._replace(gap=0.0, binary=False) if leave_one_out else levels
 
     def evidence(self, stats: PromptStats) -> list[PromptEvidence]:
@@ -159,7 +167,7 @@ class AdaptivePlanner(GroupPlanner):
             prior_strength=np.array([one.a + one.b for one in evidence]),
             prior_share=np.ones(len(k)) if levels.binary else levels.gap**2 * of_outcome / of_reward,
             sensitivity=np.minimum(np.sqrt(k) / (1 - (1 - k) * stats.posterior.mean()), 1),
-            preference=self.policy.preferences(self._without_odd_rewards(stats), strata),
+            preference=self._preferences(self._without_odd_rewards(stats), strata),
             strength=self._strength,
             min_rollouts=np.full(len(k), min(max(stats.min_rollouts, 1 if alone else 2), stats.max_rollouts)),
             max_rollouts=stats.max_rollouts,
@@ -169,6 +177,16 @@ class AdaptivePlanner(GroupPlanner):
     def _without_odd_rewards(self, stats: PromptStats) -> PromptStats:
         """Return the estimates for the curriculum, in which rare odd rewards do not count as signal."""
         return replace(stats, grades=None) if self.reward_levels().binary else stats
+
+    def _preferences(self, stats: PromptStats, strata: Ints) -> Floats:
+        return self.policy.preferences(stats, strata)
+
+    def _expected_gain(self, stats: PromptStats, preferences: Floats) -> float:
+        return expected_gain(stats, preferences, self.feedback.curriculum.reliability)
+
+    @property
+    def _lacks_verdicts(self) -> bool:
+        return self.feedback.lacks_verdicts
 
     @property
     def _strength(self) -> float:
@@ -200,8 +218,8 @@ class AdaptivePlanner(GroupPlanner):
         if self.policy.curriculum and (size := prompts.pool_size):
             sample = prompts.in_pool(self._rng(0, 6).choice(size, min(size, PRIOR_SAMPLE), replace=False))
             stats = self._without_odd_rewards(self.prompt_stats(sample, version))
-            preferences = self.policy.preferences(stats, prompts.strata.of(sample)[0])
-            self.feedback.curriculum.expected = expected_gain(stats, preferences)
+            preferences = self._preferences(stats, prompts.strata.of(sample)[0])
+            self.feedback.curriculum.expected = self._expected_gain(stats, preferences)
             weights = curriculum_weights(preferences, self._strength)
             self.draw.expect(weights / weights.max())
 
@@ -217,12 +235,14 @@ class AdaptivePlanner(GroupPlanner):
     ) -> None:
         ended = [entry for group, _ in groups for entry in group.entries if entry]
         self.feedback.count_verdicts(len(ended), sum(isinstance(entry, Missing) for entry in ended))
+        own = [(group.prior, closed.members[: group.first]) for group, closed in groups if not group.assisted]
+        self.feedback.curriculum.observe([(prior, [one.accepted for one in members]) for prior, members in own])
         if batch.relative_target:
             self.feedback.observe(batch.relative_target, with_progress(groups, variances), pooled=True)
 
     def remember_rewards(self, groups: Sequence[tuple[OpenGroup, ClosedGroup]]) -> None:
         super().remember_rewards(groups)
-        if self.feedback.missing_share > RARE:
+        if self._lacks_verdicts:
             baseline = "is leave-one-out, because some verdicts are missing"
         elif self.recent_rewards.usual().binary:
             baseline = PASS_OR_FAIL

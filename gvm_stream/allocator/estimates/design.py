@@ -46,11 +46,14 @@ class LabelBlock:
         self._columns[due] = width + np.arange(len(due))
         return len(due)
 
+    def columns(self, prompts: Ints) -> Ints:
+        return self._columns[self.rows[prompts]].astype(np.int64)
+
     def fill(self, matrix: Floats, prompts: Ints) -> None:
-        matrix[np.arange(len(prompts)), self._columns[self.rows[prompts]]] = 1
+        matrix[np.arange(len(prompts)), self.columns(prompts)] = 1
 
     def times(self, prompts: Ints, weights: Floats) -> Floats:
-        columns = self._columns[self.rows[prompts]]
+        columns = self.columns(prompts)
         return np.where(columns[:, None] > 0, weights[columns], 0.0)
 
     def state_dict(self, size: int) -> dict[str, Any]:
@@ -164,6 +167,10 @@ class DesignMatrix:
             for block in self._blocks.values():
                 product[first : first + CHUNK] += block.times(prompts[first : first + CHUNK], weights)
         return product
+
+    def label_columns(self, prompts: Ints) -> list[Ints]:
+        """Return for each categorical feature the column of each prompt's value [N]; 0 if it has none."""
+        return [block.columns(prompts) for block in self._blocks.values() if isinstance(block, LabelBlock)]
 
     def logits(self, prompts: Ints, default: float) -> Floats:
         """Return the logits of the pass rates [N], and `default` for a prompt without one."""

@@ -15,6 +15,7 @@ prompt with n outcomes of its own. Prompts with many outcomes say little about t
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from math import exp, log, log1p
 from typing import Any, NamedTuple
 
@@ -23,6 +24,7 @@ import numpy as np
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.estimates.design import PASS_RATE, DesignMatrix
 from gvm_stream.allocator.estimates.features import CHUNK, Encoded, Features, encode
+from gvm_stream.allocator.estimates.label_offsets import LabelOffsets
 from gvm_stream.allocator.estimates.regression import Regression
 
 MEMORY = 4096
@@ -56,6 +58,11 @@ class Observed(NamedTuple):
     cost: Floats
     """Mean tokens of a rollout; 0 if none was completed."""
 
+    def log_likelihood(self, strength: Floats, logit: Floats) -> Floats:
+        """Return that of each group under a prior with this concentration and mean, up to a constant."""
+        a, b = _beta(logit, strength)
+        return _log_rise(a + self.known_successes, self.successes) + _log_rise(b + self.known_failures, self.failures)
+
 
 class HeldOutOutcomes(NamedTuple):
     """Outcomes of held-out prompts that are like some training prompts."""
@@ -78,6 +85,9 @@ class Population:
         three control how much a prompt's own counts are trusted."""
         self.trends = True
         """False to fit as 569f97a did, whose journals replay only so."""
+        self._offsets = LabelOffsets()
+        self.calibrated = True
+        """False to fit without offsets, as 0a835b18 did, whose journals replay only so."""
         self._first: float | None = None
         """Policy version of the first fit."""
         self._time = 0.0
@@ -100,15 +110,7 @@ class Population:
 
     def prior(self, prompts: Ints, version: float) -> tuple[Floats, Floats]:
         """Return the parameters a and b of the Beta priors at this policy version, [N] each."""
-        logit, strength, _, slope = self._predict(prompts)
-        logit = (
-            logit
-            + min(self._speed * self._since_fit(version), MAX_FORECAST) * slope
-            + self.design.logits(prompts, self._start_logit)
-        )
-        mean = 1 / (1 + np.exp(-logit.clip(-MAX_LOGIT, MAX_LOGIT)))
-        strength = np.exp((strength + self._start_strength).clip(*LOG_STRENGTH_RANGE))
-        return strength * mean, strength * (1 - mean)
+        return _beta(*self._logit_and_strength(prompts, version))
 
     def costs(self, prompts: Ints) -> Floats:
         """Return the typical tokens of a rollout, [N]."""
@@ -146,7 +148,8 @@ class Population:
         return bool(self._cost.weights.any())
 
     def fit(self, prompts: Ints, visits: Observed, version: float) -> None:
-        matrix, (prior_a, prior_b) = self.design.matrix(prompts), self.prior(prompts, version)
+        matrix, before = self.design.matrix(prompts), self._logit_and_strength(prompts, version)
+        prior_a, prior_b = _beta(*before)
         a, b, n = prior_a + visits.known_successes, prior_b + visits.known_failures, visits.successes + visits.failures
         total = a + b
         if self.trends:
@@ -160,6 +163,7 @@ class Population:
 
         slope = prior_a * prior_b / (prior_a + prior_b) * (1 / a + 1 / b)
         at = np.log(prior_a / prior_b) - self.design.logits(prompts, self._start_logit)
+        at -= matrix @ self._offsets.values
         self._mean.observe(matrix, at, slope * logit_score, slope**2 * logit_information)
 
         drifts = (np.array(self.drift) - MIN_DRIFT) / DRIFT_UNIT
@@ -180,6 +184,11 @@ class Population:
         self._mean.fit(names, decay)
         self._cost.fit(names, decay)
         self._trust.fit(["", "", *(names[i] for i in self._coarse)], decay)
+        if self.calibrated:
+            logit, strength = before
+            self._offsets.observe(
+                self.design.label_columns(prompts), logit, n, partial(visits.log_likelihood, strength)
+            )
         self._refresh()
 
     def state_dict(self) -> dict[str, Any]:
@@ -188,6 +197,7 @@ class Population:
             "design": self.design.state_dict(),
             "regressions": regressions,
             "clock": [self._first, self._time, self._speed],
+            "offsets": self._offsets.state_dict(),
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -195,12 +205,20 @@ class Population:
         self._first, self._time, self._speed = state.get("clock", (None, 0.0, 1.0))
         for regression, saved in zip((self._mean, self._trust, self._cost), state["regressions"], strict=True):
             regression.load_state_dict(saved)
+        self._offsets.load_state_dict(state.get("offsets"))
         self._refresh()
 
     def _mean_row(self, prompts: Ints) -> Floats:
         """Return the mean features of the prompts, [1, D]."""
         some = self.design.matrix(prompts[:: 1 + len(prompts) // CHUNK])
         return some.mean(axis=0, keepdims=True) if len(some) else np.eye(1, len(self.design.names))
+
+    def _logit_and_strength(self, prompts: Ints, version: float) -> tuple[Floats, Floats]:
+        """Return the logit of the priors' means, and their concentration, [N] each."""
+        logit, strength, _, slope = self._predict(prompts)
+        logit = logit + min(self._speed * self._since_fit(version), MAX_FORECAST) * slope
+        strength = np.exp((strength + self._start_strength).clip(*LOG_STRENGTH_RANGE))
+        return logit + self.design.logits(prompts, self._start_logit), strength
 
     def _since_fit(self, version: float) -> float:
         if self._first is None:
@@ -229,13 +247,25 @@ class Population:
         rollouts to fit the concentration on them."""
         self._mean.widen(len(names))
         self._cost.widen(len(names))
+        self._offsets.widen(len(names))
         self._trust.widen(2 + len(self._coarse))
         self._weights = np.column_stack(
-            [self._mean.weights, np.zeros(len(names)), self._cost.weights, self._mean.slopes]
+            [self._mean.weights + self._offsets.values, np.zeros(len(names)), self._cost.weights, self._mean.slopes]
         )
         self._weights[self._coarse, 1] = self._trust.weights[2:]
         self.drift: list[float] = (MIN_DRIFT + DRIFT_UNIT * self._trust.weights[:2].clip(0)).tolist()
         """Drift of successes and of failures per policy version."""
+
+
+def _beta(logit: Floats, strength: Floats) -> tuple[Floats, Floats]:
+    mean = 1 / (1 + np.exp(-logit.clip(-MAX_LOGIT, MAX_LOGIT)))
+    return strength * mean, strength * (1 - mean)
+
+
+def _log_rise(x: Floats, n: Floats) -> Floats:
+    """Return log gamma(x + n) - log gamma(x), the integral of `_digamma_rise`, up to a constant."""
+    first, low, high = sum((n > j) * np.log(x + j) for j in range(4)), x + 3.5, x + np.maximum(n, 4) - 0.5
+    return np.asarray(first + high * np.log(high) - low * np.log(low))
 
 
 def _digamma_rise(x: Floats, n: Floats) -> Floats:

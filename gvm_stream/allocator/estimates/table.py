@@ -196,6 +196,11 @@ class Estimates:
         age = np.maximum(version - self._table[prompts, VERSION], 0)
         return self._rule.posterior(prompts, self._table[prompts, COUNTS].T, version, age)
 
+    def prior_of(self, prompts: Ints, version: int) -> Posterior:
+        """Return the posterior that these prompts would have without outcomes of their own."""
+        counts = np.zeros_like(self._table[prompts, COUNTS].T)
+        return self._rule.posterior(prompts, counts, version, np.zeros(len(prompts)))
+
     def grad_sq_norms(self, prompts: Ints, cost: Floats | None = None) -> tuple[Floats, Floats]:
         """Return the mean squared gradient norms of an accepted and a rejected rollout, [len(prompts)] each, above 0.
 

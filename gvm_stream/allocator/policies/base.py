@@ -86,6 +86,8 @@ class PromptStats:
     """Number of prompt tokens that other prompts do not share; [1] if it is the same for all prompts."""
     time: TimeModel | None = None
     """None unless costs in seconds were given."""
+    prior: Posterior | None = None
+    """Distribution of the acceptance rates without the prompts' own outcomes; None if the policy does not need it."""
 
     def group_seconds(self, rollouts: int) -> Floats:
         """Return the expected seconds [B] of a group of each prompt; without `time`, its expected tokens.
@@ -147,7 +149,8 @@ class PromptStats:
         for name in ("group_cost", "entropy", "prompt_tokens"):
             taken[name] = np.broadcast_to(getattr(self, name), len(self.prompts))[indices]
         grades = self.grades and Grades(self.grades.gap[indices], self.grades.within[indices])
-        return replace(self, posterior=self.posterior.take(indices), grades=grades, **taken)
+        prior = self.prior and self.prior.take(indices)
+        return replace(self, posterior=self.posterior.take(indices), prior=prior, grades=grades, **taken)
 
     def charged(self, budget: AnyBudget) -> Floats:
         """Return the cost [B] charged for a rollout, in tokens.

@@ -30,6 +30,8 @@ RECENT_REWARDS = 1024
 """Number of recent successes, and of recent failures, whose rewards are kept."""
 RARE = 0.005
 """Share of the rollouts up to which odd rewards, or missing verdicts, change nothing outside their own groups."""
+RARE_AGAIN = RARE / 4
+"""Share at which they count as rare again, so that the baseline does not switch back and forth."""
 MAX_SCALE_RATIO = 4.0
 """Greatest ratio of the typical gap to the differences of rewards in the task with the smallest scale."""
 NEIGHBOURS = 16
@@ -65,6 +67,8 @@ class RecentRewards(msgspec.Struct):
     """Rewards of the newest successes, and likewise of failures, each with the number of its repetitions in a row."""
     spreads: list[float] = []
     """Highest minus lowest reward of the newest groups with both outcomes."""
+    graded: bool = False
+    """True if the rewards did not count as binary before the newest groups."""
 
     def after(self, groups: Sequence[GroupRewards]) -> RecentRewards:
         failures, successes = by_outcome = self._by_outcome()
@@ -80,15 +84,16 @@ class RecentRewards(msgspec.Struct):
             failures=_runs(failures[-RECENT_REWARDS:]),
             successes=_runs(successes[-RECENT_REWARDS:]),
             spreads=[*self.spreads, *spreads][-WINDOW:],
+            graded=not self.usual().binary,
         )
 
     def usual(self) -> RewardLevels:
         """Return the levels of the rewards, without the share `RARE` at either end. Rare rewards count all the same if
         they show a much smaller gap, as the successes of a hard task with a small scale do."""
         failures, successes = by_outcome = self._by_outcome()
-        rare = int(RARE * sum(map(len, by_outcome)))
-        ranges = [_trimmed_range(rewards, rare) for rewards in by_outcome if rewards] or [(0.0, 0.0)]
-        failure, success, binary = ranges[0][1], ranges[-1][0], all(low == high for low, high in ranges)
+        ranges = _trimmed_ranges(by_outcome, RARE)
+        binary = all(low == high for low, high in (_trimmed_ranges(by_outcome, RARE_AGAIN) if self.graded else ranges))
+        failure, success = ranges[0][1], ranges[-1][0]
         if success <= failure:
             return RewardLevels(failure, 0.0, binary, 0.0)
         highest, lowest = max(r for r in failures if r < success), min(r for r in successes if r > failure)
@@ -160,10 +165,13 @@ def _low_end(values: Sequence[float]) -> float:
     return sorted(values)[math.ceil(FLOOR_QUANTILE * (len(values) - 1))]
 
 
-def _trimmed_range(values: Sequence[float], most: int) -> tuple[float, float]:
-    """Return the lowest and the highest value without the share `RARE`, and at most `most` values, at either end."""
-    ordered, trimmed = sorted(values), min(math.ceil(RARE * len(values)), most, (len(values) - 1) // 2)
-    return ordered[trimmed], ordered[-1 - trimmed]
+def _trimmed_ranges(by_outcome: Sequence[Sequence[float]], share: float) -> list[tuple[float, float]]:
+    """Return the lowest and the highest reward of each outcome that has any, without this share at either end."""
+    most, ranges = int(share * sum(map(len, by_outcome))), []
+    for ordered in map(sorted, filter(None, by_outcome)):
+        trimmed = min(math.ceil(share * len(ordered)), most, (len(ordered) - 1) // 2)
+        ranges.append((ordered[trimmed], ordered[-1 - trimmed]))
+    return ranges or [(0.0, 0.0)]
 
 
 def _runs(values: Sequence[float]) -> list[tuple[float, int]]:

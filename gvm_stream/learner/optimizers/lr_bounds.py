@@ -29,10 +29,10 @@ class RateBounds(NamedTuple):
     """Highest rate to advise after an update that is too large to extrapolate from."""
 
 
-def rate_bounds(batch: BatchShape, parameters: int) -> RateBounds:
+def rate_bounds(batch: BatchShape) -> RateBounds:
     """Return the bounds for the updates of a batch. Published rates are scaled by the root of the rollouts per update,
     and the highest falls with the root of the model's size. Small models take far more on short responses."""
-    learner = batch.learner
+    learner, parameters = batch.learner, batch.parameters
     if ":" in learner.optimizer:  # its rates may have any scale
         return RateBounds(learner.base_lr, 0.0, 1.0, 1.0, math.inf)
     factor = (LORA_FACTOR if learner.lora_rank else 1) * math.sqrt(batch.rollouts / batch.updates / ROLLOUTS)

@@ -1,7 +1,8 @@
 """The KL divergence that one update should have, given the length of the run and of its responses, and the lag.
 
 Updates are mostly noise, so the KL of a run grows with their number, and the target gives every run the same total. It
-does not depend on the entropy, most of which has no bearing on the reward in real text.
+does not depend on the entropy, most of which has no bearing on the reward in real text. A larger model has room for
+more noise beside what it learns, so its total is larger.
 """
 
 from __future__ import annotations
@@ -13,6 +14,8 @@ from gvm_stream.config import LearnerSection
 
 RUN_KL = 0.12
 """Sum of the targets of a run in nats per token, times the square root of the length of a response."""
+SMALL_MODEL, LARGE_MODEL = 150e3, 135e6
+"""Numbers of parameters between which that sum grows with their square root. These sizes have been tested."""
 SHORTEST_RUN, LONGEST_CLIPPED_RUN, LONGEST_RUN = 1280, 6400, 20_000
 """Bounds on the number of rollouts that a run counts as. The second is for a decaying rate under `ppo_clip`, whose
 trust region tolerates larger updates."""
@@ -46,6 +49,7 @@ class BatchShape(NamedTuple):
     batches: int
     """Length of the run, as far as it is known."""
     max_lag: int
+    parameters: int
 
     @property
     def allowed_kl(self) -> float:
@@ -54,10 +58,26 @@ class BatchShape(NamedTuple):
 
     @property
     def target_kl(self) -> float:
-        """KL of one update, in nats per token. A rate that does not decay is one for a long run."""
+        """KL of one update, in nats per token."""
+        return min(self.kl_for_run, self.kl_for_lag)
+
+    def within_lag(self) -> BatchShape:
+        """Return the batch with the most updates at which the lag does not lower the target, or with one. For the same
+        KL to the sampler, fewer updates make more progress, because their momentum averages over more rollouts."""
+        fewer = (self._replace(updates=updates) for updates in range(self.updates, 0, -1))
+        return next(one for one in fewer if one.updates == 1 or one.kl_for_run <= one.kl_for_lag)
+
+    @property
+    def kl_for_run(self) -> float:
+        """KL of one update that gives the run its total. A rate that does not decay is one for a long run."""
         updates = self.run_updates(LONGEST_RUN if self.learner.schedule == "constant" else SHORTEST_RUN)
-        for_lag = TYPICAL_SHARE * self.allowed_kl / self.lag_drift(self.max_lag)
-        return min(RUN_KL / updates / math.sqrt(self.tokens), for_lag)
+        size = min(max(self.parameters, SMALL_MODEL), LARGE_MODEL) / SMALL_MODEL
+        return RUN_KL * math.sqrt(size) / updates / math.sqrt(self.tokens)
+
+    @property
+    def kl_for_lag(self) -> float:
+        """KL of one update at which the policy stays near its sampler."""
+        return TYPICAL_SHARE * self.allowed_kl / self.lag_drift(self.max_lag)
 
     def run_updates(self, shortest: int) -> float:
         """Return the number of updates that the run counts as, if it has at least `shortest` rollouts."""

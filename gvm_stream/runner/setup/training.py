@@ -72,7 +72,7 @@ def decide_training(
     rollouts = prompts * config.allocation.usual_group
     about = "about " * config.allocation.has_target
     draft.decide("allocation.prompts_per_step", prompts, f"the size of a batch: {about}{rollouts:g} rollouts")
-    if gpu or tiny or not recommended:
+    if gpu or tiny or not former:
         draft.decide("allocation.max_lag", 1, "the next batch is sampled while the learner trains")
     else:
         draft.decide("allocation.max_lag", 2, "two batches are sampled while the learner trains; with one, both wait")
