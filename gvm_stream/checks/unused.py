@@ -150,11 +150,8 @@ def _learner(config: Config) -> Iterator[Row]:
     yield "learner.lora_alpha learner.lora_targets", not learner.lora_rank, "with {learner.lora_rank}"
     yield "learner.min_lr_ratio", learner.schedule == "constant", "with {learner.schedule}"
     yield "learner.split_groups", learner.mini_batches == 1, "with {learner.mini_batches}"
-    yield (
-        "learner.merge_mini_batches",
-        learner.mini_batches <= 1 + (learner.lr != "auto"),
-        "with {learner.mini_batches}",
-    )
+    unmerged = 1 if learner.lr == "auto" else 2
+    yield "learner.merge_mini_batches", learner.mini_batches <= unmerged, "with {learner.mini_batches}"
     yield "learner.bema_correction", not learner.bema, "with {learner.bema}"
     yield "learner.delta_l_power", learner.aggregate != "delta_l", 'with {learner.aggregate}; it is for "delta_l"'
     yield "learner.kl_estimator", not learner.kl_coefficient, "with {learner.kl_coefficient}"

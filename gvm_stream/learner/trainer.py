@@ -126,11 +126,9 @@ class Trainer:
         learner = self._config.learner
         measured = bool(learner.measure_every) and step % learner.measure_every == 0
         at_random = measured or learner.gradient_agreement  # both compare the gradients of independent prompts
-        updates = learner.mini_batches
+        updates, batches = learner.mini_batches, steps or self._config.run.steps
         if learner.merge_mini_batches:
-            updates = self._control.affordable_updates(
-                steps or self._config.run.steps, decoded, affordable_steps(plan.rows, updates)
-            )
+            updates = self._control.affordable_updates(batches, decoded, affordable_steps(plan.rows, updates))
         if learner.split_groups:
             dealt = deal_rollouts(decoded, plan, updates, step)
         else:
@@ -147,7 +145,7 @@ class Trainer:
         variance_seconds = time.monotonic() - planned
         done: list[_Done] = []
         packed = self._guard.run(lambda: self._gradient.prepare(parts, on_progress))
-        self._control.begin_batch(step, steps or self._config.run.steps, decoded, updates)
+        self._control.begin_batch(step, batches, decoded, updates)
         for mini_batch, prepared in zip(dealt, packed, strict=True):
             if done and done[0].skipped and done[0].skipped.cause == "mismatch":
                 break  # the log-probs of the other mini-batches would be as wrong

@@ -2,7 +2,8 @@
 
 `stored/run-1b29820.tar.xz` is the allocator's folder and the prompts of a run of 1b29820, begun, interrupted in order,
 resumed, and killed after batch 12: a snapshot and a journal after it. A new format version gets a run of its own.
-`stored/adaptive-0c76aed3.msgpack.xz` is what `support/journalled_run.py` stores at that commit.
+`stored/adaptive-0c76aed3.msgpack.xz` is what `support/journalled_run.py` stores at that commit, and
+`adaptive-0a835b18.msgpack.xz` likewise with `--labelled`.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from gvm_stream.allocator.objectives import Own, Power
 from gvm_stream.allocator.types import ClosedGroup, Scored
 from gvm_stream.broker.journal import REVISION, Upgraded
 from gvm_stream.broker.recovery import initial_state, recover
@@ -86,11 +88,12 @@ def test_a_run_of_the_first_release_continues_whole(run: Path) -> None:
     assert state.allocator.batch(settled) is not None
 
 
-def test_a_journal_of_the_first_adaptive_rule_gives_its_batch_and_the_run_goes_on_with_the_present_rule() -> None:
-    stored = msgspec.msgpack.decode(lzma.decompress((STORED / "adaptive-0c76aed3.msgpack.xz").read_bytes()))
-    recover(
-        state := initial_state(journalled_run.CONFIG, journalled_run.PROMPTS), stored["snapshot"], stored["journal"]
-    )
+def stored_run(release):
+    return msgspec.msgpack.decode(lzma.decompress((STORED / f"adaptive-{release}.msgpack.xz").read_bytes()))
+
+
+def replayed_to_its_batch(stored, prompts):
+    recover(state := initial_state(journalled_run.CONFIG, prompts), stored["snapshot"], stored["journal"])
     written, replayed = (
         msgspec.convert(stored["batch"], list[ClosedGroup]),
         state.allocator.batch(journalled_run.BATCHES),
@@ -101,6 +104,28 @@ def test_a_journal_of_the_first_adaptive_rule_gives_its_batch_and_the_run_goes_o
 
     assert [(g.prompt, g.reason) for g in replayed] == [(g.prompt, g.reason) for g in written]
     assert coefficients(replayed) == pytest.approx(coefficients(written))
+    return state, replayed
+
+
+def test_a_journal_of_the_second_adaptive_rule_gives_its_batch_and_the_run_goes_on_with_the_present_rule() -> None:
+    state, _ = replayed_to_its_batch(stored_run("0a835b18"), journalled_run.LABELLED)
+    assert state.allocator.planner.objective == Own()
+    state.apply(Upgraded(REVISION))
+    run_steps(state.allocator, 25, lambda item: scored(int(item.prompt[-1]) % 2, version=item.step))
+    assert state.allocator.planner.objective == Power(a=0.5)
+    assert state.allocator.estimates.population.calibrated
+
+
+def test_a_journal_gives_its_batch_under_a_rule_that_would_plan_otherwise(monkeypatch) -> None:
+    stored = msgspec.msgpack.decode(msgspec.msgpack.encode(journalled_run.play(journalled_run.LABELLED)))
+    monkeypatch.setattr("gvm_stream.allocator.adaptive.planner.OBJECTIVE", Own())
+    monkeypatch.setattr("gvm_stream.allocator.adaptive.curriculum.STRENGTH_GAINS", (100, 200))
+    state, _ = replayed_to_its_batch(stored, journalled_run.LABELLED)
+    assert state.allocator.planner.curriculum_strength == 0
+
+
+def test_a_journal_of_the_first_adaptive_rule_gives_its_batch_and_the_run_goes_on_with_the_present_rule() -> None:
+    state, replayed = replayed_to_its_batch(stored_run("0c76aed3"), journalled_run.PROMPTS)
     assert min(len(group.members) for group in replayed) == 2  # the odd reward has ended groups of one
     state.apply(Upgraded(REVISION))
     later = run_steps(state.allocator, 25, lambda item: scored(int(item.prompt[-1]) % 2, version=item.step))

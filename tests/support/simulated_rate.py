@@ -8,14 +8,14 @@ from gvm_stream.config import LearnerSection
 from gvm_stream.learner.optimizers.lr_bounds import rate_bounds
 from gvm_stream.learner.optimizers.lr_warning import TOTAL_SHARE, RateWarning
 from gvm_stream.learner.optimizers.measured_lr import MeasuredRate, Movement
-from gvm_stream.learner.optimizers.target_kl import BatchShape
+from gvm_stream.learner.optimizers.target_kl import SMALL_MODEL, BatchShape
 
 ROLLOUTS, BATCHES, ENTROPY = 64, 100, 0.5
 
 
-def shape(tokens=30, lag=1, rollouts=ROLLOUTS, batches=BATCHES, **keys):
+def shape(tokens=30, lag=1, rollouts=ROLLOUTS, batches=BATCHES, parameters=SMALL_MODEL, **keys):
     learner = LearnerSection(**{"lr": "auto", "schedule": "linear"} | keys)
-    return BatchShape(learner, rollouts, tokens, learner.mini_batches, batches, lag)
+    return BatchShape(learner, rollouts, tokens, learner.mini_batches, batches, lag, parameters)
 
 
 class Run:
@@ -23,8 +23,13 @@ class Run:
     the KL that the warning tolerates."""
 
     def __init__(self, fitting, lr="auto", *, parameters=10**6, noise=0.0, seed=0, **keys):
-        self.batch, self.lr, self.fitting, self.entropy = shape(lr=lr, **keys), lr, fitting, ENTROPY
-        self.bounds, usual = rate_bounds(self.batch, parameters), self.batch._replace(max_lag=1)
+        self.batch, self.lr, self.fitting, self.entropy = (
+            shape(lr=lr, parameters=parameters, **keys),
+            lr,
+            fitting,
+            ENTROPY,
+        )
+        self.bounds, usual = rate_bounds(self.batch), self.batch._replace(max_lag=1)
         self.kl = usual.target_kl if lr == "auto" else ENTROPY * TOTAL_SHARE / usual.run_updates(0)
         self.controller, self.given = MeasuredRate(), RateWarning(self.batch.learner)
         self.noise, self.random, self.rates, self.measured = noise, np.random.default_rng(seed), [], 0

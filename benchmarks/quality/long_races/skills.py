@@ -1,4 +1,4 @@
-"""A quick stand-in for `instructions`: a tiny model that writes random words, and knows each constraint as a rare skill.
+"""A quick stand-in for `instructions`: a tiny model writes random words, and knows each constraint as a rare skill.
 
 Its warm-up obeys each constraint about as often as SmolLM2-135M-Instruct does at temperature 1.
 """

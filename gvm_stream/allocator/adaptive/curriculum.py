@@ -1,7 +1,7 @@
 """The curriculum of the adaptive rule: which prompts it prefers, and how strongly.
 
     signal      = E[p (1 - p)], plus the variance of graded rewards among successes and among failures
-    preference  = the share that a prompt keeps, plus the rest in proportion to (signal / tokens ** COST_POWER) ** exponent
+    preference  = the share that a prompt keeps + factor * (signal / tokens ** COST_POWER) ** exponent
 
 The strength is from 0 to 1, and follows the gain in signal per token that the preferences are expected to have.
 """
@@ -21,7 +21,7 @@ if TYPE_CHECKING:  # `policies` imports the rule, to register it
 LEARNABLE = 0.01
 """Pass rate down to which hard prompts keep their share. An estimate gets there after about a hundred failures."""
 HARD_SHARE = 0.5
-"""Greatest part of the draws that are divided up which goes to hard prompts for that reason."""
+"""Greatest share of the other draws that they take for this."""
 COST_POWER = 0.75
 MIN_PREFERENCE, MAX_PREFERENCE = 0.02, 16.0
 """Bounds on the weight of a prompt, relative to the average one."""
@@ -69,8 +69,8 @@ def _signal(stats: PromptStats) -> Floats:
 
 
 def _share_as_hard(stats: PromptStats, exponent: float) -> Floats:
-    """Return the least preferences [B] of hard prompts. Similar prompts that seldom succeed may be a skill of their own,
-    so together they keep nearly their whole share, down to `LEARNABLE`. They divide it by their own pass rates."""
+    """Return the least preferences [B] of hard prompts. Similar prompts that seldom succeed may need a skill of their
+    own, so together they keep nearly their whole share, down to `LEARNABLE`. They divide it by their pass rates."""
     own, alike = stats.posterior.mean(), (stats.prior or stats.posterior).mean()
     together = ((1 - np.maximum(own, alike)) * np.minimum(alike / LEARNABLE, 1)) ** exponent
     return np.minimum(together * own / alike, MAX_PREFERENCE)

@@ -45,7 +45,7 @@ class CurriculumState(msgspec.Struct):
         outcomes, differences come from the user or from an evaluation, and count in full."""
         return min(max(self.observed / (self.predicted + SHRINKAGE), 0.0), 1.0) if self.tested else 1.0
 
-    def observe(self, groups: Sequence[tuple[tuple[float, float], Sequence[bool]]]) -> None:
+    def check(self, groups: Sequence[tuple[tuple[float, float], Sequence[bool]]]) -> None:
         """Take a batch: the Beta parameters with which each group was planned, and the successes of its first round."""
         if signals := [_signals(*prior, successes) for prior, successes in groups if successes]:
             predicted, observed = np.array(signals).T
@@ -131,7 +131,7 @@ class RuleFeedback(msgspec.Struct):
 
 
 def _signals(a: float, b: float, successes: Sequence[bool]) -> tuple[float, float]:
-    """Return E[p (1 - p)] under Beta(a, b), and an estimate from the outcomes that has this mean if the prior is right."""
+    """Return E[p (1 - p)] under Beta(a, b), and an estimate from the outcomes whose mean it is under that prior."""
     p, within, n, k = a / (a + b), (a + b) / (a + b + 1), len(successes), sum(successes)
     return within * p * (1 - p), k * (n - k) / n / (n - 1) if n > 1 else within * (k - p) ** 2
 

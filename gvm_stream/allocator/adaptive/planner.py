@@ -236,7 +236,7 @@ class AdaptivePlanner(GroupPlanner):
         ended = [entry for group, _ in groups for entry in group.entries if entry]
         self.feedback.count_verdicts(len(ended), sum(isinstance(entry, Missing) for entry in ended))
         own = [(group.prior, closed.members[: group.first]) for group, closed in groups if not group.assisted]
-        self.feedback.curriculum.observe([(prior, [one.accepted for one in members]) for prior, members in own])
+        self.feedback.curriculum.check([(prior, [one.accepted for one in members]) for prior, members in own])
         if batch.relative_target:
             self.feedback.observe(batch.relative_target, with_progress(groups, variances), pooled=True)
 

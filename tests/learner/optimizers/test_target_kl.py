@@ -30,6 +30,25 @@ def test_the_updates_of_a_run_share_one_total(keys, updates):
     assert shape(tokens=100, **keys).target_kl == pytest.approx(0.012 / updates)
 
 
+@pytest.mark.parametrize(("parameters", "factor"), [(1000, 1), (600_000, 2), (135 * 10**6, 30), (70 * 10**9, 30)])
+def test_the_total_grows_with_the_root_of_the_models_size_as_far_as_that_was_tested(parameters, factor):
+    assert shape(tokens=100, parameters=parameters).target_kl == pytest.approx(factor * 0.012 / 100)
+
+
+@pytest.mark.parametrize(
+    ("parameters", "tokens", "lag", "updates"),
+    [
+        (150_000, 50, 1, 4),
+        (150_000, 50, 6, 2),
+        (135 * 10**6, 28, 1, 1),
+        (135 * 10**6, 28, 8, 1),
+        (135 * 10**6, 2, 1, 4),
+    ],
+)
+def test_a_batch_gets_the_most_updates_at_which_the_lag_does_not_lower_the_target(parameters, tokens, lag, updates):
+    assert shape(tokens, lag, parameters=parameters, mini_batches=4).within_lag().updates == updates
+
+
 @pytest.mark.parametrize("lag", [0, 1, 2, 8])
 @pytest.mark.parametrize("tokens", [3, 300, 16_000])
 def test_no_target_takes_the_policy_beyond_half_the_allowed_kl_to_its_sampler(lag, tokens):
