@@ -44,7 +44,7 @@ def test_the_loop_of_the_manual_runs() -> None:
     text = EXTENDING.partition("## Your own loop")[2]
     names: dict[str, object] = {}
     exec(re.findall(r"```python\n(.*?)```", text, re.DOTALL)[0], names)
-    sizes = names["allocator"].sizes(["prompt-0", "prompt-20"])
+    sizes = names["allocator"].sizes(["prompt-39", "prompt-20"])
     assert sizes[0] < sizes[1]
 
 

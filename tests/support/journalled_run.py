@@ -18,7 +18,7 @@ from gvm_stream.allocator import Unscorable
 from tests.support.desk import Desk, producer
 from tests.support.scripted_peers import config, done, prompt_set, rollout_of
 
-CONFIG = config(steps=60, per_step=8, policy="adaptive", rollouts_per_prompt=2, min_rollouts=1, max_rollouts=16)
+CONFIG = config(steps=90, per_step=8, policy="adaptive", rollouts_per_prompt=2, min_rollouts=1, max_rollouts=16)
 PROMPTS = prompt_set(60)
 LABELLED = replace(
     PROMPTS,

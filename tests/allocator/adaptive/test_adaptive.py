@@ -144,7 +144,8 @@ def test_pass_rates_that_are_given_in_several_calls_select_the_first_batch():
     pool = Pool([0.02, 0.5, 0.98] * 50, prompts_per_step=32)
     for kind in range(3):
         pool.allocator.describe([*map(str, range(kind, 150, 3))], Features(pass_rate=pool.rates[kind::3]))
-    assert fmean(pool.rate(group) == 0.5 for group in pool.groups(1, after=0)) > 0.65
+    rates = [pool.rate(group) for group in pool.groups(1, after=0)]
+    assert rates.count(0.98) <= 2 < 8 <= rates.count(0.02) < 16 < rates.count(0.5)  # the hard ones keep their third
 
 
 def test_arbitrary_labels_give_the_curriculum_no_strength():

@@ -70,12 +70,12 @@ LOOPS = {"one by one": Fixed, "in fours": lambda **keys: Fixed(4, **keys), "sele
 
 @pytest.mark.parametrize("loop", LOOPS.values(), ids=LOOPS)
 def test_rollouts_go_to_prompts_with_mixed_outcomes_and_the_logs_say_so(loop):
-    steps = play(made := loop(shadow_uniform=0.3), 80)
+    steps = play(made := loop(shadow_uniform=0.3), 120)
     assert np.mean([prompt in MIXED for ids, _, _ in steps[40:] for prompt in ids]) > 0.6  # a third without the rule
     assert {len(ids) for ids, _, _ in steps} == {32} or isinstance(made, Thinning)
     logged = {name.removeprefix("allocation/"): value for name, value in made.allocator.metrics().items()}
     assert 1 < logged["gain_low"] < logged["gain"] < logged["gain_high"] < 5
-    assert min(logged["prompts/solved"], logged["prompts/hopeless"]) >= 4
+    assert min(logged["prompts/solved"], logged["prompts/hopeless"]) >= 6
     sizes = Counter(steps[-1][0]).values()
     assert [logged[f"rollouts/{of}"] for of in ("min", "mean", "max")] == [min(sizes), np.mean([*sizes]), max(sizes)]
 

@@ -20,7 +20,7 @@ def allocator_with_kinds():
 def errors(logits, batches, *, trends=True, first_version=0):
     """Return predicted minus true acceptance rates [batches, kinds], before each batch."""
     estimates, rng, found = allocator_with_kinds().estimates, np.random.default_rng(0), []
-    estimates.population.trends = trends
+    estimates.population.trends = estimates.population.calibrated = trends
     for batch in range(batches):
         prompts, rates = np.arange(batch * BATCH, (batch + 1) * BATCH), 1 / (1 + np.exp(-logits(batch)))
         found.append(estimates.posterior(prompts[:4], first_version + batch).mean() - rates)

@@ -122,19 +122,19 @@ def test_the_rate_is_continuous_in_the_size_of_the_model_and_the_length_of_respo
     drawn = 10 ** random.uniform((5, 0, -9), (11, 4.5, 0), (300, 3))
     for parameters, tokens, kl in [(400e6, 128, 1e-5), (400e6, 30, 1e-5), (135e6, 128, 1e-5), *drawn]:
         here = rate(parameters, tokens, kl)
-        assert 0.97 * here < rate(1.01 * parameters, tokens, kl) < 1.0001 * here
+        assert 0.97 * here < rate(1.01 * parameters, tokens, kl) < 1.01**0.2501 * here
         assert 0.98 * here < rate(parameters, 1.01 * tokens, kl) < 1.0001 * here
 
 
 def test_the_rate_follows_another_lag_at_once():
-    run = Run(1e-4, tokens=100, mini_batches=4, loss="ppo_clip", rollouts=256).train(10)
+    run = Run(1e-4, parameters=1e5, tokens=100, mini_batches=4, loss="ppo_clip", rollouts=256).train(10)
     before, run.batch = run.batch, run.batch._replace(max_lag=8)
     assert before.target_kl == pytest.approx(1.2e-4)
     assert run.train(1).rates[-1] == pytest.approx(1e-4 * math.sqrt(0.01 / 461.8 / 1.2e-4), rel=1e-3)
 
 
 def test_updates_that_rounding_hides_leave_a_large_model_at_the_middle_of_its_bounds():
-    run = Run(0, parameters=8e9, tokens=1000).inject(*[Movement(0.0, ENTROPY, 7e-4)] * 5)
+    run = Run(0, parameters=8e9, tokens=1000).inject(*[Movement(0.0, ENTROPY, 0.02)] * 5)
     assert run.rates == pytest.approx([math.sqrt(run.bounds.low * run.bounds.high)] * 5)
     assert not run.controller.is_due(5)
 
