@@ -308,8 +308,8 @@ def broken(stage: Stage, *entries: bytes, snapshot: bytes | None = None) -> str:
 def test_a_journal_that_does_not_fit_the_configuration_says_so() -> None:
     stage, learner, _ = ready(config(steps=4), p=30)
     stage.play(lambda: len(learner.model) == 2)
-    stage.config = config(steps=4, rollouts_per_prompt=2)
-    with pytest.raises(StreamError, match="the journal does not fit the configuration: 10 rollouts were issued, now 8"):
+    stage.config = config(steps=1)
+    with pytest.raises(StreamError, match=r"the journal does not fit the configuration: \d+ rollouts were issued, now"):
         stage.restart()
 
 

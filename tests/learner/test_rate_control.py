@@ -61,9 +61,19 @@ def test_the_rate_is_back_twenty_batches_after_outliers_and_a_nan(monkeypatch):
 
 def test_merged_steps_get_the_rate_of_as_many_configured_ones(monkeypatch):
     monkeypatch.setattr("gvm_stream.learner.trainer.affordable_steps", lambda *_: 2)
-    monkeypatch.setattr("gvm_stream.learner.optimizers.target_kl.RUN_KL", 1000)  # so that the lag decides
-    merged, configured = (learner(max_lag=6, mini_batches=steps, merge_mini_batches=True) for steps in (4, 2))
+    merged, configured = learner(mini_batches=4, merge_mini_batches=True), learner(mini_batches=2)
     assert [one.lr for one in train(merged, range(3))] == [one.lr for one in train(configured, range(3))]
+    assert merged.trained_steps == 6
+
+
+@pytest.mark.parametrize(
+    ("max_lag", "keys", "steps"),
+    [(0, {}, 4), (30, {}, 1), (30, {"lr": 1e-4}, 4), (30, {"merge_mini_batches": False}, 4)],
+)
+def test_a_lag_that_would_lower_a_measured_rate_leaves_fewer_steps(max_lag, keys, steps):
+    keys = {"mini_batches": 4, "merge_mini_batches": True, "schedule": "linear", "loss": "ppo_clip"} | keys
+    train(trainer := learner(max_lag=max_lag, **keys), range(1))
+    assert trainer.trained_steps == steps
 
 
 def test_a_resumed_run_has_the_rates_of_an_uninterrupted_one(tmp_path):

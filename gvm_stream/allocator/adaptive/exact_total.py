@@ -22,11 +22,14 @@ def resized(group: PlannedGroup, size: int) -> PlannedGroup:
     return group._replace(rollouts=size, target_rule=rule)
 
 
-def affordable(groups: Sequence[PlannedGroup], total: int, unit: int, rng: np.random.Generator) -> list[PlannedGroup]:
-    """Return the groups, less random ones while even their smallest sizes add up to more than `total`."""
+def affordable(
+    groups: Sequence[PlannedGroup], total: int, unit: int, largest: int, rng: np.random.Generator
+) -> list[PlannedGroup]:
+    """Return the groups, less random ones while even their smallest sizes add up to more than `total`. Enough are left
+    to reach it with the `largest` size."""
     order = rng.permutation(len(groups))
     kept = np.searchsorted(_bounds(groups, unit)[0, order].cumsum(), total // unit, side="right")
-    return [groups[index] for index in sorted(order[: max(kept, 1)])]
+    return [groups[index] for index in sorted(order[: max(kept, ceil(total / largest))])]
 
 
 def with_total(

@@ -25,8 +25,9 @@ MAX_CHANGE = 4.0
 UNIT_RATE = 0.1
 SHRINKAGE = 0.1
 """Sum of squares of predicted signals that counts as refuted, so that a few lucky groups show no reliability."""
-RELIABILITY_GROUPS = 2048
-"""Number of groups after which the weight of one in the reliability has decayed to 1/e."""
+RELIABILITY_GROUPS, COMPARED_GROUPS = 2048, 8
+"""Number of groups after which the weight of one in the reliability has decayed to 1/e, and the least number that are
+compared with each other."""
 
 
 class CurriculumState(msgspec.Struct):
@@ -38,6 +39,8 @@ class CurriculumState(msgspec.Struct):
     observed: float = 0.0
     """Discounted sum of squares of the predicted signals of groups, and their covariation with the observed ones."""
     tested: bool = False
+    waiting: list[tuple[float, float]] = []
+    """Predicted and observed signals of groups that are too few to compare, as in a loop that commits one at a time."""
 
     @property
     def reliability(self) -> float:
@@ -47,12 +50,13 @@ class CurriculumState(msgspec.Struct):
 
     def check(self, groups: Sequence[tuple[tuple[float, float], Sequence[bool]]]) -> None:
         """Take a batch: the Beta parameters with which each group was planned, and the successes of its first round."""
-        if signals := [_signals(*prior, successes) for prior, successes in groups if successes]:
-            predicted, observed = np.array(signals).T
-            deviations, keep = predicted - predicted.mean(), math.exp(-len(signals) / RELIABILITY_GROUPS)
+        self.waiting += [_signals(*prior, successes) for prior, successes in groups if successes]
+        if len(self.waiting) >= COMPARED_GROUPS:
+            predicted, observed = np.array(self.waiting).T
+            deviations, keep = predicted - predicted.mean(), math.exp(-len(predicted) / RELIABILITY_GROUPS)
             self.predicted = keep * self.predicted + float(deviations @ deviations)
             self.observed = keep * self.observed + float(deviations @ observed)
-            self.tested = True
+            self.tested, self.waiting = True, []
 
 
 class RuleFeedback(msgspec.Struct):

@@ -91,7 +91,7 @@ class AdaptivePlanner(GroupPlanner):
         strata, shares = prompts.strata.of(positions)
         groups = self.plan_groups(stats, strata, partial(self.draw_by, stats=stats, strata=strata, shares=shares))
         if self.exact_total:
-            groups = affordable(groups, *self.exact_total, stats.rng)
+            groups = affordable(groups, *self.exact_total, stats.max_rollouts, stats.rng)
             return with_total(groups, *self.exact_total, (stats.min_rollouts, stats.max_rollouts), stats.rng)
         return groups
 
@@ -204,7 +204,8 @@ class AdaptivePlanner(GroupPlanner):
         planned = count * settings.budget.rollouts / feedback.overrun
         if self.capabilities.sets_prompt_count:
             scale = forecast.best_scale()
-            count = feedback.prompts = max(1, round(planned / forecast.at(scale)[0]))
+            fewest = math.ceil(self.exact_total[0] / stats.max_rollouts) if self.exact_total else 1
+            count = feedback.prompts = max(fewest, round(planned / forecast.at(scale)[0]))
             if count > len(stats.prompts):  # larger groups stand in for further prompts, unless these are solved
                 unsolved = prompt_states(stats.posterior, stats.groups, stats.grades) != SOLVED
                 scale = max(scale, forecast.scale_for_size(unsolved.mean() * planned / len(unsolved)))

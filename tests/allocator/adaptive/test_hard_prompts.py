@@ -8,7 +8,7 @@ from statistics import fmean
 import numpy as np
 import pytest
 
-from gvm_stream.allocator import Features, Log, Mean, OnlineAllocator, Rollouts, Settings, Unscorable
+from gvm_stream.allocator import BatchAllocator, Features, Log, Mean, OnlineAllocator, Rollouts, Settings, Unscorable
 from gvm_stream.allocator.selection.states import HOPELESS
 from gvm_stream.allocator.statistics.reward_scale import RecentRewards
 from gvm_stream.reward_signal import GroupRewards
@@ -99,6 +99,15 @@ def test_errors_of_the_estimates_give_the_curriculum_no_strength(rate):
         pool.train(1)
         strengths.append(pool.allocator.planner.curriculum_strength)
     assert fmean(strengths) < 0.15
+
+
+def test_a_loop_that_commits_one_group_at_a_time_gets_the_full_curriculum():
+    allocator, chance = BatchAllocator(Settings(policy="adaptive"), seed=0), np.random.default_rng(0)
+    for prompt in chance.integers(12, size=400):
+        if len(allocator.select(ids := [str(prompt)])):
+            size = allocator.sizes(ids)[0]
+            allocator.commit(ids * size, chance.random(size) < (0.5, 1, 1)[prompt % 3], [10] * size)
+    assert allocator.metrics()["allocation/curriculum_strength"] == 1
 
 
 def switches(states):

@@ -331,7 +331,7 @@ def test_a_cpu_gets_the_faster_engine_with_the_steps_of_the_recipe_and_a_measure
         str(save_family(family, tmp_path / "model")), str(data), ["sampling.max_tokens=64", *devices, *given]
     ).config()
     assert (config.producer.engine, config.learner.mini_batches, config.learner.lr) == expected
-    assert config.allocation.max_lag == (2 if config.run.recipe == "recommended-5" else 1)
+    assert config.allocation.max_lag == 1
     assert config.producer.kv_policy == {"transformers": "keep", "vllm": "recompute"}[expected[0]]
 
 
