@@ -18,6 +18,8 @@ from gvm_stream.allocator.policies.base import Coefficient
 class Own(msgspec.Struct, frozen=True, tag="own"):
     """The estimator's own objective, with weights of 1: f(p) = p with `rloo` and `reinforce`, log p with `raft`.
 
+    The policy `adaptive` takes `Power()` instead, unless its `curriculum` is 0.
+
     Example:
 
     ```python

@@ -42,8 +42,9 @@ class AllocationSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknow
         Literal["own", "mean", "log", "power"],
         Meta(
             description="Objective that sets the weights of the prompts, from past state only: `mean` acceptance, "
-            "mean `log` acceptance, or `power`, mean acceptance ** objective_power. With `own` all weights are 1, so "
-            "the objective is the one that the estimator has by itself."
+            "mean `log` acceptance, or `power`, mean acceptance ** objective_power. With `own`, the adaptive rule "
+            "takes the square root of acceptance if it has a curriculum. Otherwise all weights are 1, so the "
+            "objective is the one that the estimator has by itself."
         ),
     ] = "own"
     objective_power: Annotated[float, Meta(gt=0, le=1, description="Exponent of the objective `power`.")] = 0.5

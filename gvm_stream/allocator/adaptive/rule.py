@@ -1,13 +1,13 @@
 """The rule of the policy `adaptive`: select prompts, and sample each until its share of the variance target is met.
 
-    n             = scale * sqrt(V / c)                    rollouts that a prompt needs (Neyman allocation)
+    n             = scale * f'(p) * sqrt(V / c)            rollouts that a prompt needs (Neyman allocation)
     u             = 1 + strength * (preference - 1)        its weight in the curriculum
     probability   ~ u * min(n, 1)                          of drawing it; its importance weight is 1 / min(n, 1)
     w[j]          = weight left / rollouts left            of rollout j; sampling stops when the weights add up to 1
-    gradient      = sum(w * (r - baseline) * grad log pi)  for the rewards r
+    gradient      = sum(w * (r - baseline) * grad log pi)  for the rewards r; it is multiplied by f'(p)
 
-V is the variance of one rollout's gradient (`variance.py`), and c its tokens. `curriculum.py` has the preference and
-the strength, and `baseline.py` the baseline.
+f is the objective, V the variance of one rollout's gradient (`variance.py`), and c its tokens. `curriculum.py` has the
+preference and the strength, and `baseline.py` the baseline.
 
 V and c, and so n, are estimated anew after every rollout. A weight depends only on rollouts that were launched earlier,
 so the gradient is unbiased whatever the rule has read: rewards, lengths or norms (variance spending: Fisher, Statistics
@@ -65,8 +65,8 @@ class Adaptive(Policy, frozen=True, kw_only=True):
 
     curriculum: float = 2.0
     """Exponent with which a prompt's reward variance, relative to its length, sets its weight in the objective. It is
-    at most 4. The run applies these weights only as far as it finds a gain from them. With 0, the gradient is that
-    of the mean reward."""
+    at most 4. The run applies these weights only as far as it finds a gain from them, and hard prompts keep their
+    share. With 0, the gradient is that of the mean reward, unless `objective` is given."""
     keep_size: bool = False
     """Keep the number of prompts and the mean group size as they are given."""
 
