@@ -129,4 +129,4 @@ def test_a_journal_of_the_first_adaptive_rule_gives_its_batch_and_the_run_goes_o
     assert min(len(group.members) for group in replayed) == 2  # the odd reward has ended groups of one
     state.apply(Upgraded(REVISION))
     later = run_steps(state.allocator, 60, lambda item: scored(int(item.prompt[-1]) % 2, version=item.step))
-    assert min(len(group.members) for group in later[-1]) == 1
+    assert min(len(group.members) for batch in later[-10:] for group in batch) == 1

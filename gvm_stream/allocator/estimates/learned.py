@@ -9,6 +9,7 @@ sooner.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from statistics import fmean
 from typing import Any
 
 import numpy as np
@@ -23,6 +24,8 @@ FIT_GROUPS = (8, 1024)
 """Bounds on the number of new groups between two fits of the population model, which is refitted when the total has
 grown by a sixteenth. A prompt's own counts take effect at once."""
 FIT_GROUPS_WITHOUT_TRENDS = 32
+OFFSET_GROUPS = 64
+"""Greatest number of groups between two updates of the labels' offsets, which are cheap."""
 PRIOR_COST_ROLLOUTS = 0.5
 """Weight of the predicted cost in a prompt's cost estimate, as a number of rollouts."""
 
@@ -67,6 +70,8 @@ class LearnedDrift(ForgettingRule):
         fewest = FIT_GROUPS[0] if self.population.trends else FIT_GROUPS_WITHOUT_TRENDS
         if len(self._unfitted) >= min(max(self._fitted // 16, fewest), FIT_GROUPS[1]):
             self._fit()
+        elif not len(self._unfitted) % OFFSET_GROUPS:
+            self.population.calibrate(*self._newest(OFFSET_GROUPS))
         s, f = s + successes, f + failures
         return (s, f, s, f, 0.0), False
 
@@ -101,11 +106,14 @@ class LearnedDrift(ForgettingRule):
             self._unfitted = unpack(learned["unfitted"]).tolist()
             self._versions = list(learned.get("versions", ()))
 
+    def _newest(self, count: int) -> tuple[Ints, Observed, float]:
+        """Return the prompts, the outcomes and the mean policy version of the newest groups."""
+        positions, *columns = np.array(self._unfitted[-count:], np.float64).T
+        return positions.astype(np.int64), Observed(*columns), fmean(self._versions[-count:])
+
     def _fit(self) -> None:
-        positions, *columns = np.array(self._unfitted, np.float64).T
-        prompts = positions.astype(np.int64)
-        version = sum(self._versions) / len(self._versions)
-        self.population.fit(prompts, Observed(*columns), version)
+        prompts, visits, version = self._newest(count := len(self._unfitted))
+        self.population.fit(prompts, visits, version, known=(count - 1) // OFFSET_GROUPS * OFFSET_GROUPS)
         self._fitted += len(prompts)
         self._unfitted, self._versions = [], []
         a, b = self.population.prior(prompts, version)

@@ -147,7 +147,13 @@ class Population:
     def knows_costs(self) -> bool:
         return bool(self._cost.weights.any())
 
-    def fit(self, prompts: Ints, visits: Observed, version: float) -> None:
+    def calibrate(self, prompts: Ints, visits: Observed, version: float) -> None:
+        """Update only the offsets of the labels."""
+        self._observe_offsets(prompts, visits, *self._logit_and_strength(prompts, version))
+        self._refresh()
+
+    def fit(self, prompts: Ints, visits: Observed, version: float, known: int = 0) -> None:
+        """Update the whole model. The first `known` groups have been given to `calibrate`."""
         matrix, before = self.design.matrix(prompts), self._logit_and_strength(prompts, version)
         prior_a, prior_b = _beta(*before)
         a, b, n = prior_a + visits.known_successes, prior_b + visits.known_failures, visits.successes + visits.failures
@@ -184,11 +190,8 @@ class Population:
         self._mean.fit(names, decay)
         self._cost.fit(names, decay)
         self._trust.fit(["", "", *(names[i] for i in self._coarse)], decay)
-        if self.calibrated:
-            logit, strength = before
-            self._offsets.observe(
-                self.design.label_columns(prompts), logit, n, partial(visits.log_likelihood, strength)
-            )
+        rest = Observed(*(column[known:] for column in visits))
+        self._observe_offsets(prompts[known:], rest, *(column[known:] for column in before))
         self._refresh()
 
     def state_dict(self) -> dict[str, Any]:
@@ -207,6 +210,11 @@ class Population:
             regression.load_state_dict(saved)
         self._offsets.load_state_dict(state.get("offsets"))
         self._refresh()
+
+    def _observe_offsets(self, prompts: Ints, visits: Observed, logit: Floats, strength: Floats) -> None:
+        if self.calibrated:
+            labels, rollouts = self.design.label_columns(prompts), visits.successes + visits.failures
+            self._offsets.observe(labels, logit, rollouts, partial(visits.log_likelihood, strength))
 
     def _mean_row(self, prompts: Ints) -> Floats:
         """Return the mean features of the prompts, [1, D]."""

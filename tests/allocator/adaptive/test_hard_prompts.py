@@ -63,6 +63,16 @@ def test_a_kind_with_150_failures_is_hopeless_while_others_rise_and_its_first_su
     assert pool.estimate(0) > 0.2
 
 
+def test_first_successes_late_in_a_run_are_noticed_long_before_the_next_fit():
+    (pool := Kinds([0, 0.7, 0.7, 0.7])).train(200)
+    pool.rates[0], errors = 0.4, []
+    pool.rollouts.clear()
+    while len(errors) < 8:
+        pool.train(1)
+        errors += [pool.estimate(0) - 0.4] * (pool.rollouts[0] > 60)
+    assert np.abs(errors[2:]).max() < 0.2
+
+
 def test_a_rare_kind_keeps_its_share_and_a_dead_one_until_it_has_failed_often():
     early, late = np.zeros((2, 2))
     for seed in range(4):
