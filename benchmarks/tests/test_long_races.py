@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from benchmarks.quality.long_races import curves, lag, noisy, trl_race, untuned
+from benchmarks.quality.long_races import curves, inside_trl, lag, noisy, real_text, trl_race, untuned
 from benchmarks.quality.long_races.results import saving
 from benchmarks.quality.long_races.table import ratio
 from benchmarks.quality.long_races.tasks import TASKS
@@ -95,6 +95,18 @@ def test_three_fifths_of_the_second_pool_are_solved_or_hopeless(tmp_path):
 
 def test_the_manual_has_the_recorded_runs_on_other_tasks():
     assert f"\n\n{untuned.table(RACES.with_stem('untuned'))}\n\n" in MANUAL
+
+
+def test_the_manual_has_the_recorded_runs_on_free_text():
+    results = RACES.with_stem("real_text")
+    recorded = [json.loads(line)["trial"] for line in results.read_text().splitlines()]
+    assert recorded == [*map(str, real_text.trials() + real_text.step_trials())]
+    assert f"\n\n{real_text.table(results)}\n\n" in MANUAL
+    assert f"\n\n{real_text.step_table(results)}\n\n" in MANUAL
+
+
+def test_the_manual_has_the_recorded_runs_inside_trl():
+    assert f"\n\n{inside_trl.Results(RACES.with_stem('inside_trl')).table()}\n\n" in MANUAL
 
 
 def test_the_manual_has_the_recorded_runs_against_trl():

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-import msgspec
 import numpy as np
+from msgspec.structs import astuple, replace
 
 from gvm_stream.allocator.adaptive.planner import AdaptivePlanner
 from gvm_stream.allocator.arrays import Floats, Ints
@@ -21,7 +21,7 @@ from gvm_stream.reward_signal import GroupRewards
 
 class SecondRecentRewards(RecentRewards):
     def after(self, groups: Sequence[GroupRewards]) -> RecentRewards:
-        return SecondRecentRewards(**msgspec.structs.asdict(super().after(groups)) | {"graded": False})
+        return SecondRecentRewards(*astuple(replace(super().after(groups), graded=False)))
 
 
 class SecondAdaptivePlanner(AdaptivePlanner):

@@ -1,4 +1,4 @@
-"""The default against GRPO on free text with hard prompts, and the steps that lead from one to the other.
+"""The default with SmolLM2 on free text, and the steps that lead from GRPO to the default.
 
 python -m benchmarks.quality.long_races.real_text [--steps] > QUEUE
 python -m benchmarks.quality.long_races.real_text [--steps] --table KEEP/results.jsonl
@@ -15,14 +15,19 @@ from benchmarks.quality.long_races.instructions import HARD
 from benchmarks.quality.long_races.results import Runs, interval, lead, mean, read
 from benchmarks.quality.long_races.table import markdown
 from benchmarks.quality.long_races.trial import GRPO, SEEDS, UNTUNED, Trial
+from benchmarks.quality.long_races.untuned import UNIFORM
 
-TOKENS = 50_000
-ARMS = {"start": "start", "grpo": f"{UNTUNED} {GRPO}", "default": UNTUNED}
+_CALLS = f'{UNTUNED} run.steps=13 model.dtype="bfloat16" learner.micro_batch_tokens=1024'
+RACES = {
+    "instructions": (50_000, SEEDS[:3], {"grpo": f"{UNTUNED} {GRPO}", "default": UNTUNED}),
+    "calls": (0, SEEDS[:2], {"uniform": f"{_CALLS} {UNIFORM}", "default": _CALLS}),
+}
+"""Budget in tokens, seeds and arms of each task. The first arm is the baseline."""
 
 _UNSCALED = f'{UNTUNED} {GRPO} learner.advantage="rloo" learner.aggregate="seq_sum" learner.max_grad_norm="auto"'
 _STEPS = f"{_UNSCALED} learner.mini_batches=4 learner.merge_mini_batches=true"
 STEPS = {
-    "grpo": ARMS["grpo"],
+    "grpo": f"{UNTUNED} {GRPO}",
     "+ advantages that are not standardised": _UNSCALED,
     "+ up to four optimiser steps": _STEPS,
     "+ groups of two": f"{_STEPS} allocation.rollouts_per_prompt=2",
@@ -37,8 +42,10 @@ STEP_TASKS = {"skills": (30_000, range(1, 7)), "noisy": (250_000, range(1, 4))}
 
 
 def trials() -> list[Trial]:
-    trained = [Trial("instructions", seed, TOKENS, ARMS[arm]) for seed in SEEDS[:3] for arm in ("grpo", "default")]
-    return [Trial("instructions", SEEDS[0], 0, "start"), *trained]
+    trained = (
+        Trial(task, s, n, arm) for task, (n, seeds, arms) in RACES.items() for s in seeds for arm in arms.values()
+    )
+    return [*(Trial(task, SEEDS[0], 0, "start") for task in RACES), *trained]
 
 
 def step_trials() -> list[Trial]:
@@ -54,16 +61,21 @@ def greedy(runs: Runs) -> str:
 
 
 def table(results: Path) -> str:
-    found = {name: read(results)["instructions", "proof", TOKENS * (arm != "start"), arm] for name, arm in ARMS.items()}
+    def scores(task: str, *arms: Runs) -> list[str]:
+        figure = lead if len(arms) == 2 else greedy
+        return [figure(*arms), figure(*map(on_hard_kinds, arms)) if task == "instructions" else ""]
 
     def rows() -> Iterator[list[str]]:
-        for name, runs in found.items():
-            costs = [f"{cost:.0f}" * bool(cost) for cost in (mean(runs, "batches"), mean(runs, "seconds"))]
-            yield [name, str(len(runs)), *costs, greedy(runs), greedy(on_hard_kinds(runs))]
-        both = found["default"], found["grpo"]
-        yield ["lead of the default", "", "", "", lead(*both), lead(*map(on_hard_kinds, both))]
+        for task, (tokens, _, arms) in RACES.items():
+            start = read(results)[task, "proof", 0, "start"]
+            found = {name: read(results)[task, "proof", tokens, arm] for name, arm in arms.items()}
+            yield [task, "start", "", "", "", *scores(task, start)]
+            for name, runs in found.items():
+                costs = f"{mean(runs, 'batches'):.0f}", f"{mean(runs, 'seconds'):.0f}"
+                yield [task, name, str(len(runs)), *costs, *scores(task, runs)]
+            yield [task, "lead of the default", "", "", "", *scores(task, *reversed(found.values()))]
 
-    return markdown(("Arm", "Seeds", "Batches", "CPU seconds", "Greedy", "Greedy, hard kinds"), rows())
+    return markdown(("Task", "Arm", "Seeds", "Batches", "CPU seconds", "Greedy", "Greedy, hard kinds"), rows())
 
 
 def step_table(results: Path) -> str:

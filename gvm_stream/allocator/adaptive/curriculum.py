@@ -73,4 +73,4 @@ def _share_as_hard(stats: PromptStats, exponent: float) -> Floats:
     own, so together they keep nearly their whole share, down to `LEARNABLE`. They divide it by their pass rates."""
     own, alike = stats.posterior.mean(), (stats.prior or stats.posterior).mean()
     together = ((1 - np.maximum(own, alike)) * np.minimum(alike / LEARNABLE, 1)) ** exponent
-    return np.minimum(together * own / alike, MAX_PREFERENCE)
+    return np.asarray(np.minimum(together * own / alike, MAX_PREFERENCE))

@@ -61,4 +61,4 @@ class LabelOffsets:
 
 
 def _rate(logits: Floats) -> Floats:
-    return 1 / (1 + np.exp(-logits.clip(-30, 30)))
+    return np.asarray(1 / (1 + np.exp(-logits.clip(-30, 30))))
