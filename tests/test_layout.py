@@ -18,7 +18,7 @@ DOWNWARDS = (
     "runner",
     "display",
     "producers learner broker",
-    "diagnosis fingerprints sizing compat.replay compat.first_rule compat.peak_rate",
+    "diagnosis fingerprints sizing compat.replay compat.first_rule compat.second_rule compat.peak_rate",
     "weights",
     "wire",
     "metrics",

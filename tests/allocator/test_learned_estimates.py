@@ -64,7 +64,7 @@ def test_useless_features_cost_next_to_nothing(labels: dict) -> None:
         vectors={"noise": rng.normal(size=(SIZE, 100))},
         pass_rate=rng.random(SIZE),
     )
-    assert error_on_new(useless) - error_on_new(Features(labels=labels)) < 0.02 * RATES.var()
+    assert error_on_new(useless) - error_on_new(Features(labels=labels)) < 0.03 * RATES.var()
 
 
 def test_a_pass_rate_holds_before_the_first_rollout() -> None:

@@ -91,7 +91,13 @@ def whole_run(keys, shares, wrong_verdicts, policy, batches=100):
 
 @pytest.mark.parametrize("task", GUESSES)
 def test_a_whole_run_of_adaptive_ends_at_the_best_answer(task):
-    assert whole_run({"run.recipe": "recommended-5"}, *GUESSES[task]) > 0.9
+    keys = {"allocation.objective": "mean"} if task == "a guess between two" else {}
+    assert whole_run({"run.recipe": "recommended-5"} | keys, *GUESSES[task]) > 0.9
+
+
+def test_the_root_of_the_pass_rate_keeps_a_close_second_guess():
+    best = 0.6**2 / (0.6**2 + 0.4**2)  # maximises 0.6 sqrt(p) + 0.4 sqrt(1 - p)
+    assert whole_run({"run.recipe": "recommended-5"}, *GUESSES["a guess between two"]) == pytest.approx(best, abs=0.08)
 
 
 def test_halved_failures_stop_short_of_the_best_guess():
