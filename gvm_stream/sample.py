@@ -86,6 +86,8 @@ class Sample(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     """The allocator's c_j: its estimate of the prompt's gradient is sum_j c_j grad log pi(y_j)."""
     mean_weight: float = 0.0
     """Its part in the group's weighted mean, if `score_weight` has the estimated pass rate as its baseline."""
+    left_out: bool = False
+    """True if subsampling has set `score_weight` to 0."""
     extra_rewards: tuple[float | None, ...] = ()
     """Rewards of its extra requests (`methods.RequestMethod`); None for those without a verdict."""
     advantage: float | npt.NDArray[np.float64] | None = None

@@ -41,6 +41,9 @@ class Spent(NamedTuple):
     """Share of the training's CPU time that the allocator took."""
     gain: float | None
     """The last `allocation/gain` in the trainer's logs."""
+    rollouts: int
+    groups: int
+    """Number of prompts, each counted once in a batch."""
 
 
 class TokenBudget(TrainerCallback):
@@ -71,7 +74,7 @@ def train(
     `tokens` takes the place of `max_steps`, and the rate decays within it. As in gvm-stream, a truncated response gets
     no reward, and the process keeps freed memory and uses the faster library for matrix products.
     """
-    tokenizer, lengths = AutoTokenizer.from_pretrained(model, padding_side="left"), []
+    tokenizer, lengths, groups = AutoTokenizer.from_pretrained(model, padding_side="left"), [], []
 
     def prompt(given: object) -> object:
         return [{"role": "user", "content": given}] if tokenizer.chat_template and isinstance(given, str) else given
@@ -80,7 +83,8 @@ def train(
         ended = ids[-1] == tokenizer.eos_token_id
         return reward(tokenizer.decode(ids, skip_special_tokens=True), answer) if ended else 0.0
 
-    def rewards(completion_ids: list[list[int]], answer: list[str], **_: object) -> list[float]:
+    def rewards(prompts: list[object], completion_ids: list[list[int]], answer: list[str], **_: object) -> list[float]:
+        groups.append(len({*map(str, prompts)}))
         lengths.extend(map(len, completion_ids))
         return list(map(score, completion_ids, answer))
 
@@ -103,7 +107,9 @@ def train(
     share = sum(allocating) / (time.process_time() - started)
     trainer.save_model()
     logged = {name: value for entry in trainer.state.log_history for name, value in entry.items()}
-    return Spent(sum(lengths), trainer.state.global_step, share, logged.get("allocation/gain"))
+    return Spent(
+        sum(lengths), trainer.state.global_step, share, logged.get("allocation/gain"), len(lengths), sum(groups)
+    )
 
 
 def _timed(groups: FixedGroups) -> list[float]:

@@ -29,6 +29,7 @@ def close_group(
     oldest = [outcome.oldest_version for outcome in scored]
     newest = [o.oldest_version if o.newest_version is None else o.newest_version for o in scored]
     found = planner.coefficients(group, GroupRewards(rewards, is_success)) if scored else GroupCoefficients([])
+    weights, train_probs = found.weights or [0.0] * len(scored), found.train_probs or [1.0] * len(scored)
     members = [
         structs.replace(
             _BLANK,
@@ -40,9 +41,10 @@ def close_group(
             coefficient=coefficient,
             success=outcome.success,
             weight=weight,
+            train_prob=train_prob,
         )
-        for (index, rollout_id, outcome), reward, coefficient, weight in zip(
-            counted, rewards, found.coefficients, found.weights or [0.0] * len(scored), strict=True
+        for (index, rollout_id, outcome), reward, coefficient, weight, train_prob in zip(
+            counted, rewards, found.coefficients, weights, train_probs, strict=True
         )
     ]
     return ClosedGroup(

@@ -59,6 +59,8 @@ class GroupCoefficients(NamedTuple):
     weights: list[float] | None = None
     """`Member.weight` of each rollout; None for 0."""
     variance_ratio: float | None = None
+    train_probs: list[float] | None = None
+    """`Member.train_prob` of each rollout; None for 1."""
 
 
 class OpenWork(Protocol):

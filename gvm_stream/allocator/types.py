@@ -243,6 +243,8 @@ class Disposition(StrEnum):
     PENDING = "pending"
     TRAINED = "trained"
     ZERO_SIGNAL = "zero_signal"
+    LEFT_OUT = "left_out"
+    """The rollout had a gradient, but one so small for its cost that subsampling did not choose it for training."""
     STALE = "stale"
     CANCELLED = "cancelled"
     FAILED = "failed"
@@ -282,6 +284,15 @@ class Member(Struct, HasRolloutId, frozen=True, kw_only=True, gc=False, metaclas
     success: bool | None = None
     weight: float = 0.0
     """Its part in the group's weighted mean if the coefficient has the estimated pass rate as its baseline; else 0."""
+    train_prob: float = 1.0
+    """Probability with which subsampling chooses it for training. The coefficient is divided by that, or else 0."""
+
+    @property
+    def disposition(self) -> Disposition:
+        """Its disposition in a loop that trains on every coefficient but 0."""
+        if self.coefficient:
+            return Disposition.TRAINED
+        return Disposition.LEFT_OUT if self.train_prob < 1 else Disposition.ZERO_SIGNAL
 
     @property
     def accepted(self) -> bool:

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from gvm_stream.allocator.types import (
     ClosedGroup,
+    Disposition,
     WorkItem,
 )
 from gvm_stream.broker.evaluation import GREEDY
@@ -83,6 +84,7 @@ class OutgoingMessages:
                     lag=lags[member.oldest_version],
                     coefficient=member.coefficient,
                     weight=member.weight or UNSET,
+                    left_out=member.disposition is Disposition.LEFT_OUT or UNSET,
                 )
                 for member in group.members
             ),

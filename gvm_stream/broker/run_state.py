@@ -418,7 +418,8 @@ class RunState:
     def rollouts_trained(self) -> int:
         """Number of training rollouts that the learner has finished with."""
         rollouts = self.allocator.account.rollouts
-        return rollouts[Disposition.TRAINED] + rollouts[Disposition.ZERO_SIGNAL] + rollouts[Disposition.STALE]
+        finished = Disposition.TRAINED, Disposition.ZERO_SIGNAL, Disposition.LEFT_OUT, Disposition.STALE
+        return sum(rollouts[disposition] for disposition in finished)
 
     # --- saving ---
 
@@ -541,6 +542,8 @@ class RunState:
     def _set_costs(self, costs: MeasuredCosts | None) -> None:
         self.costs = costs
         self.allocator.set_costs(costs.delays if costs else None, allocate=self._config.allocation.cost == "seconds")
+        if costs and self.allocator.planner.capabilities.meets_target and self.methods.trains_by_advantage:
+            self.allocator.planner.costs = costs.totals
 
     def _expect(self, length: LengthEstimated | None) -> None:
         self.length = length

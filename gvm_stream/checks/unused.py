@@ -126,7 +126,8 @@ def _allocation(config: Config) -> Iterator[Row]:
     own_rounds = capabilities.own_rounds and not a.shadow_uniform
     yield "allocation.rollouts_per_prompt", own_rounds, "with {allocation.policy}, whose rounds allocation.options set"
     if ":" not in a.policy:
-        yield "allocation.cost", not capabilities.uses_costs, 'with {allocation.policy}; it is for "elimination"'
+        by_seconds = capabilities.uses_costs and not capabilities.meets_target
+        yield "allocation.cost", not by_seconds, 'with {allocation.policy}; it is for "elimination"'
         yield (
             "allocation.prompt_token_cost",
             not (capabilities.sets_prompt_count or capabilities.meets_target or a.cost == "seconds"),

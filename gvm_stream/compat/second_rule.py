@@ -10,9 +10,12 @@ from collections.abc import Sequence
 import numpy as np
 from msgspec.structs import astuple, replace
 
+from gvm_stream.allocator.adaptive.baseline import PriorBaseline
 from gvm_stream.allocator.adaptive.planner import AdaptivePlanner
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.objectives import Objective
+from gvm_stream.allocator.open_group import OpenGroup
+from gvm_stream.allocator.planner import GroupCoefficients
 from gvm_stream.allocator.policies.base import PromptStats
 from gvm_stream.allocator.selection.inclusion import capped_shares
 from gvm_stream.allocator.statistics.reward_scale import RARE, RecentRewards
@@ -24,7 +27,20 @@ class SecondRecentRewards(RecentRewards):
         return SecondRecentRewards(*astuple(replace(super().after(groups), graded=False)))
 
 
+class RoundedBaseline(PriorBaseline, frozen=True):
+    def endpoints(self, others: float) -> tuple[float, float]:
+        low, high = super().endpoints(others)
+        return low, 1 - 0.1 * (1 - high > self.offset * 0.1) if high > 0.9 else high
+
+
 class SecondAdaptivePlanner(AdaptivePlanner):
+    def coefficients(self, group: OpenGroup, outcomes: GroupRewards) -> GroupCoefficients:
+        found = super().coefficients(group, outcomes)
+        if not (found.weights and group.target_rule and group.target_rule.baseline):
+            return found
+        rounded = RoundedBaseline(*astuple(group.target_rule.baseline)).coefficients(*outcomes, found.weights)
+        return found._replace(coefficients=rounded.tolist())
+
     @property
     def objective(self) -> Objective:
         return self.settings.objective
@@ -41,6 +57,10 @@ class SecondAdaptivePlanner(AdaptivePlanner):
     def _expected_gain(self, stats: PromptStats, preferences: Floats) -> float:
         signal = np.minimum(stats.posterior.reward_variance() + (stats.grades.within if stats.grades else 0), 0.25)
         return float(np.average(preferences, weights=signal) / np.average(preferences, weights=stats.cost))
+
+    @property
+    def _slack(self) -> float:
+        return 0.0
 
     @property
     def _lacks_verdicts(self) -> bool:

@@ -141,9 +141,10 @@ def fitted(name: str, keys: dict[str, Any], given: Mapping[str, Any]) -> dict[st
 
 
 def _asks_for_rule(given: Mapping[str, Any]) -> bool:
-    """Return whether the keys name the policy or its curriculum. A key against the rule is then refused."""
+    """Return whether the keys name the policy or one of its options. A key against the rule is then refused."""
     options = given.get(OPTIONS)
-    return given.get("allocation.policy") == "adaptive" or (isinstance(options, dict) and "curriculum" in options)
+    own = isinstance(options, dict) and bool(options.keys() & {"curriculum", "training_cost"})
+    return given.get("allocation.policy") == "adaptive" or own
 
 
 def _fitting_rule(given: Mapping[str, Any]) -> dict[str, Any]:

@@ -74,7 +74,8 @@ def plan_batch(
             (trained if whole or _has_advantage(sample) else untrained).append(sample)
     logprobs = [s.logprobs[s.loss_mask] for s in untrained if s.kind is SampleKind.TRAINING]
     used = _rollout_ids(trained)
-    placed = {*used, *stale}
+    left_out = _rollout_ids([sample for sample in untrained if sample.left_out])
+    placed = {*used, *stale, *left_out}
     total = sum(group.weight for group in kept)
     return BatchPlan(
         rows=tuple(row for sample in trained for row in sample.contexts()),
@@ -84,9 +85,10 @@ def plan_batch(
                 s.rollout_id for g in groups for s in g.rollouts if s.rollout_id not in placed
             ),
             str(Disposition.STALE): stale,
-        },
+        }
+        | ({str(Disposition.LEFT_OUT): left_out} if left_out else {}),
         lags=tuple(s.lag for s in sampled),
-        zero_signal_groups=sum(silent),
+        zero_signal_groups=sum(not any(s.left_out or _has_advantage(s) for s in samples) for samples in weighted),
         shares={group.id: group.weight / total for group in kept},
         compared=tuple(
             (members, tuple(s for s in group.samples if s.advantage is None))

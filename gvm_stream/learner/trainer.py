@@ -344,10 +344,12 @@ def _nothing_usable(plan: BatchPlan, groups: Sequence[SampleGroup]) -> Skip | No
     if plan.rows:
         return None
     stale, silent = len(plan.fates[Disposition.STALE]), len(plan.fates[Disposition.ZERO_SIGNAL])
-    which = f" ({named([g.id for g in groups])})" if groups else ""
+    left_out = len(plan.fates.get(Disposition.LEFT_OUT, ()))
+    more = f" and {left_out} too little" * bool(left_out)
+    more += f" ({named([g.id for g in groups])})" if groups else ""
     return Skip(
         "no_signal",
-        f"no usable token: of {stale + silent} rollouts {stale} are stale and {silent} give no signal{which}",
+        f"no usable token: of {stale + silent + left_out} rollouts {stale} are stale and {silent} give no signal{more}",
     )
 
 

@@ -82,6 +82,13 @@ class Methods:
     def max_sampling_cost(self) -> int | None:
         return max_sampling_cost(self.config, self._extra_tokens)
 
+    @property
+    def trains_by_advantage(self) -> bool:
+        """True if the learner is known to spend no time on a rollout whose advantage is 0."""
+        learner = self.config.learner
+        on_all = self.loss.every_rollout or learner.kl_coefficient or learner.entropy_bonus
+        return not (on_all or self.first_pass or self.needs_no_reward or ":" in learner.loss)
+
     def models(self) -> dict[str, str]:
         """Return the sources of the models that the learner loads beside the policy, by their keys."""
         return {key: source for method in self.learner for key, source in method.models().items()}

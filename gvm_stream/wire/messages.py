@@ -427,8 +427,8 @@ class StepDone(Message, tag="step", frozen=True, kw_only=True):
     reason: str
     """Why the batch was skipped; empty if it was not."""
     fates: dict[str, tuple[int, ...]]
-    """Maps each disposition (trained, zero_signal or stale) to rollout ids. Every rollout of the batch appears exactly
-    once."""
+    """Maps each disposition (trained, zero_signal, left_out or stale) to rollout ids. Every rollout of the batch
+    appears exactly once."""
     energies: dict[int, float] = {}
     """Maps rollout ids to squared gradient norms, for the rollouts for which the learner measures them."""
     stats: StepStats
@@ -584,6 +584,8 @@ class TrainRollout(Message, HasRolloutId, frozen=True, kw_only=True):
     """The tokens that truncated sampling has kept (`wire.kept`); unset if it has left none out."""
     weight: float | msgspec.UnsetType = msgspec.UNSET
     """`Member.weight`; unset if that is 0."""
+    left_out: bool | msgspec.UnsetType = msgspec.UNSET
+    """True if subsampling has set its coefficient to 0; else unset."""
 
     @property
     def accepted(self) -> bool:

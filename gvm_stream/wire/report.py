@@ -401,8 +401,8 @@ class RunReport(TypedDict):
     rollouts_by_fate: dict[str, int]
     """Number of rollouts by disposition, as in `tokens`."""
     tokens: dict[str, int]
-    """Number of tokens by disposition: `trained`, `zero_signal`, `stale`, `cancelled`, `failed`, `unscorable`,
-    `evaluation`, `extra` and `pending`. `generated` is their sum."""
+    """Number of tokens by disposition: `trained`, `zero_signal`, `left_out`, `stale`, `cancelled`, `failed`,
+    `unscorable`, `evaluation`, `extra` and `pending`. `generated` is their sum."""
     engine_tokens_unaccounted: int
     """Number of tokens that engines generated and no rollout reported; 0 unless there is a bug."""
     attempts: dict[str, int]

@@ -63,6 +63,7 @@ def _decode(rollout: TrainRollout, group_id: int, index: int, prompt_ids: Int32)
         lag=rollout.lag,
         score_weight=rollout.coefficient,
         mean_weight=rollout.weight or 0.0,
+        left_out=rollout.left_out is True,
         extra_rewards=rollout.answers,
     )
 

@@ -1,4 +1,4 @@
-"""The cost of a trial in generated tokens and CPU seconds, with some figures of its report."""
+"""The cost of a trial in tokens and CPU seconds, with some figures of its report."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from benchmarks.common import with_trl
 from benchmarks.common.cpu_time import cpu_seconds
 from benchmarks.common.report import free_address
 from benchmarks.common.sources import Row
+from benchmarks.quality.long_races.gpu_seconds import own_prompt_tokens
 from benchmarks.quality.long_races.tasks import TASKS
 from benchmarks.quality.long_races.trial import Trial
 from gvm_stream.config.file import load_config
@@ -26,13 +27,13 @@ def measure(trial: Trial, model: Path, rows: list[Row], own: Path) -> dict[str, 
     """Make the run in the folder `own`, and save its model in `own/model`."""
     (own / "rows.json").write_text(json.dumps(rows))
     rows = [{key: row[key] for key in ("prompt", "answer", "kind")} for row in rows]
-    before = cpu_seconds(os.getpid())
+    prompt, before = own_prompt_tokens(model, rows), cpu_seconds(os.getpid())
     with (own / "log").open("w", buffering=1) as log, redirect_stdout(log), redirect_stderr(log):
-        figures = (_with_trl if trial.trainer == "trl" else _with_stream)(trial, model, rows, own)
+        figures = (_with_trl if trial.trainer == "trl" else _with_stream)(trial, model, rows, own, prompt)
     return {"seconds": round(cpu_seconds(os.getpid()) - before)} | figures
 
 
-def _with_stream(trial: Trial, model: Path, rows: list[Row], own: Path) -> dict[str, Any]:
+def _with_stream(trial: Trial, model: Path, rows: list[Row], own: Path, prompt: float) -> dict[str, Any]:
     config, run = trial.config() | {"stream.address": free_address()}, own / "run"
     reward = TASKS[trial.task].reward
     try:
@@ -46,6 +47,9 @@ def _with_stream(trial: Trial, model: Path, rows: list[Row], own: Path) -> dict[
     means = {name: fmean(step["stats"][name] for step in steps) for name in ("groups", "reward_mean", "mean_lag")}
     return {
         "tokens": steps[-1]["generated"],
+        "prompt_tokens": round(prompt * sum(step["stats"]["groups"] for step in steps)),
+        "trained_tokens": sum(step["stats"]["computed_tokens"] for step in steps),
+        "left_out": report["tokens"]["left_out"],
         "batches": len(steps),
         "lr": float(f"{max(step['stats']['lr'] for step in steps):.2g}"),
         "sampler_kl": float(f"{median(step['stats']['sampler_kl'] for step in steps):.2g}"),
@@ -54,10 +58,11 @@ def _with_stream(trial: Trial, model: Path, rows: list[Row], own: Path) -> dict[
     }
 
 
-def _with_trl(trial: Trial, model: Path, rows: list[Row], own: Path) -> dict[str, Any]:
+def _with_trl(trial: Trial, model: Path, rows: list[Row], own: Path, prompt: float) -> dict[str, Any]:
     """The keys are fields of `GRPOConfig`, and `max_steps` ends a run without a budget."""
     task, fields = TASKS[trial.task], trial.own_keys | {"seed": trial.seed}
     allocation = fields.pop("allocation", None)
     spent = with_trl.train(model, rows, task.reward, task.max_tokens, own / "model", fields, allocation, trial.tokens)
     figures = {"allocator_share": round(spent.allocator_share, 4), "gain": spent.gain} if allocation is not None else {}
-    return {"tokens": spent.tokens, "batches": spent.steps} | figures
+    counts = {"prompt_tokens": prompt * spent.groups, "trained_tokens": spent.tokens + prompt * spent.rollouts}
+    return {"tokens": spent.tokens, **{name: round(n) for name, n in counts.items()}, "batches": spent.steps} | figures

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from benchmarks.quality.long_races.gpu_seconds import gpu_seconds
 from benchmarks.quality.long_races.trial import Trial
 from gvm_stream.commands.compare.intervals import mean_interval
 
@@ -26,6 +27,7 @@ def read(results: Path) -> Arms:
     arms: Arms = defaultdict(dict)
     for run in map(json.loads, results.read_text().splitlines()):
         trial = Trial.parse(run["trial"])
+        run |= {"gpu_seconds": gpu_seconds(run)} if "trained_tokens" in run else {}
         arms[trial.task, trial.split, trial.tokens, trial.arm][trial.seed] = run
     return dict(sorted(arms.items()))
 

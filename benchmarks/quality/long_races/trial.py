@@ -45,4 +45,4 @@ class Trial(NamedTuple):
 
     def config(self) -> dict[str, Any]:
         run = {"run.seed": self.seed, "run.max_generated_tokens": self.tokens, "metrics.port": 0}
-        return run | {"sampling.max_tokens": TASKS[self.task].max_tokens} | self.own_keys
+        return run | {"eval.every_steps": 0, "sampling.max_tokens": TASKS[self.task].max_tokens} | self.own_keys

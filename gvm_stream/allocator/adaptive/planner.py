@@ -1,9 +1,10 @@
-"""Applies the adaptive rule, whose formulas are in `rule.py`. A batch is planned in four steps:
+"""Applies the adaptive rule, whose formulas are in `rule.py`. A batch is planned in five steps:
 
 1. Take the next prompts of the epoch as candidates, and estimate the gradient variance V and the cost c of each.
 2. Choose the scale, and with it the rollouts n = scale * sqrt(V / c) of each candidate and the number of prompts.
 3. Draw the prompts in proportion to curriculum weight * min(n, 1). Importance weights undo the second factor.
 4. Give each prompt a `TargetRule`, which stops its sampling. That of a control group has a fixed size.
+5. Give it a `Subsampling` too, if training costs time.
 """
 
 from __future__ import annotations
@@ -18,15 +19,26 @@ from typing import Any, Literal
 
 import msgspec
 import numpy as np
+from msgspec import structs
 
 from gvm_stream.allocator.adaptive.baseline import PriorBaseline, norm_ratios
 from gvm_stream.allocator.adaptive.curriculum import curriculum_weights, expected_gain, strength_at
 from gvm_stream.allocator.adaptive.exact_total import affordable, with_total
 from gvm_stream.allocator.adaptive.feedback import RuleFeedback
-from gvm_stream.allocator.adaptive.rule import Adaptive, Candidates, Forecast, TargetProgress, TargetRule
+from gvm_stream.allocator.adaptive.rule import (
+    MIN_MEAN_SIZE,
+    SLACK,
+    Adaptive,
+    Candidates,
+    Forecast,
+    TargetProgress,
+    TargetRule,
+)
+from gvm_stream.allocator.adaptive.subsampling import Subsampling, Work
 from gvm_stream.allocator.adaptive.variance import PromptEvidence, predicted_variance
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.coefficients import rloo, weighted_rloo
+from gvm_stream.allocator.costs import Costs, TimeModel
 from gvm_stream.allocator.estimates.table import Estimates
 from gvm_stream.allocator.objectives import Objective, Own, Power
 from gvm_stream.allocator.open_group import Missing, OpenBatch, OpenGroup, PlannedGroup
@@ -121,6 +133,8 @@ class AdaptivePlanner(GroupPlanner):
         control_size = max(forecast.at(scale)[0] if self.capabilities.sets_prompt_count else self.control_rollouts, 2)
         rounds, between_prompts = self.capabilities.design == "sequential", self.policy.between_prompts(stats)
         groups, ratios, slopes = [], norm_ratios(stats).tolist(), self.feedback.model.slopes
+        time, prompt_tokens = self._time(stats), self.estimates.prompt_tokens(stats.prompts)
+        price = self.feedback.work.price(time) if time else 0.0
         for place, i in enumerate(drawn.indices.tolist()):
             sampling_prob = float(drawn.sampling_probs[place])
             known, weight, offset = evidence[i], float(stats.weight[i]), -stats.rng.random()
@@ -130,11 +144,35 @@ class AdaptivePlanner(GroupPlanner):
             own_scale, most = scale * weight / float(keep_probs[i]), fewest if control else stats.max_rollouts
             rewards = levels.failure, levels.gap, ratios[i], levels.pass_or_fail
             prior = PriorBaseline(known.a, known.b, *rewards, stats.rng.random())
-            rule = TargetRule(known, slopes, own_scale, fewest, most, rounds and not control, offset, prior)
+            sizes = own_scale, fewest, most, rounds and not control, offset
+            rule = TargetRule(known, slopes, *sizes, baseline=prior, slack=self._slack)
+            if price:
+                rule = self._with_subsampling(rule, price / (weight * importance) ** 2, int(prompt_tokens[i]), levels)
             required = int(stats.prompts[i]), rule.read(()).round_end, weight * importance, (known.a, known.b)
             between = importance**2 * float(between_prompts[i])
             groups.append(PlannedGroup(*required, bool(control), None, between, sampling_prob, rule))
         return groups
+
+    def _with_subsampling(self, rule: TargetRule, price: float, prompt_tokens: int, levels: RewardLevels) -> TargetRule:
+        """Return a group's rule with its second phase, and with the baseline that suits it."""
+        prior, known, work = rule.baseline, rule.evidence, self.feedback.work
+        assert prior
+        p = known.a / (known.a + known.b)
+        of_failure = prior.gap**2 * known.norm * work.sq_norm / work.rollouts / (1 - (1 - prior.norm_ratio) * p)
+        least = math.sqrt(price * (known.cost + prompt_tokens / MIN_MEAN_SIZE) / of_failure) if of_failure else 0.0
+        largest = max(levels.mean_gap, 2 * math.sqrt(known.within * known.reward_unit))
+        second = Subsampling(price, prompt_tokens, largest, prior.offset) if largest else None
+        return structs.replace(rule, baseline=structs.replace(prior, min_coefficient=least), subsampling=second)
+
+    def _time(self, stats: PromptStats) -> TimeModel | None:
+        if (given := self.policy.training_cost) == "auto":
+            return stats.time
+        return self.time_model(Costs(generated_token=1, trained_token=given))
+
+    def _prompt_costs(self, stats: PromptStats) -> Floats:
+        """Return the cost of each group before its first rollout, in generated tokens."""
+        relative = self.feedback.work.prompt_token_cost(time) if (time := self._time(stats)) else 0.0
+        return np.maximum(stats.group_cost, relative * self.estimates.prompt_tokens(stats.prompts))
 
     @property
     def objective(self) -> Objective:
@@ -163,7 +201,7 @@ class AdaptivePlanner(GroupPlanner):
         found = Candidates(
             variance=stats.weight**2 * np.array([predicted_variance(slopes, one.predictors()) for one in evidence]),
             cost=stats.cost,
-            prompt_cost=stats.group_cost,
+            prompt_cost=self._prompt_costs(stats),
             prior_strength=np.array([one.a + one.b for one in evidence]),
             prior_share=np.ones(len(k)) if levels.binary else levels.gap**2 * of_outcome / of_reward,
             sensitivity=np.minimum(np.sqrt(k) / (1 - (1 - k) * stats.posterior.mean()), 1),
@@ -187,6 +225,10 @@ class AdaptivePlanner(GroupPlanner):
     @property
     def _lacks_verdicts(self) -> bool:
         return self.feedback.lacks_verdicts
+
+    @property
+    def _slack(self) -> float:
+        return 0.0 if self.settings.variance_target else SLACK
 
     @property
     def _strength(self) -> float:
@@ -238,8 +280,15 @@ class AdaptivePlanner(GroupPlanner):
         self.feedback.count_verdicts(len(ended), sum(isinstance(entry, Missing) for entry in ended))
         own = [(group.prior, closed.members[: group.first]) for group, closed in groups if not group.assisted]
         self.feedback.curriculum.check([(prior, [one.accepted for one in members]) for prior, members in own])
+        self.feedback.work = self.feedback.work.after([self._work(*one) for one in groups if one[1].members])
         if batch.relative_target:
             self.feedback.observe(batch.relative_target, with_progress(groups, variances), pooled=True)
+
+    def _work(self, group: OpenGroup, closed: ClosedGroup) -> Work:
+        weighted = closed.weight * np.array([member.coefficient for member in closed.members])
+        return Work.of_group(
+            weighted, group.counted_outcomes(), self.estimates.prompt_tokens(np.array([group.prompt]))[0]
+        )
 
     def remember_rewards(self, groups: Sequence[tuple[OpenGroup, ClosedGroup]]) -> None:
         super().remember_rewards(groups)
@@ -306,7 +355,11 @@ def coefficients_at_target(group: OpenGroup, outcomes: GroupRewards) -> GroupCoe
     ratio = None if group.shadow else progress.variance_ratio
     if baseline := group.target_rule.baseline:
         coefficients = baseline.coefficients(*outcomes, progress.weights)
-        return GroupCoefficients(coefficients.tolist(), progress.weights, ratio)
+        if not (second := group.target_rule.subsampling):
+            return GroupCoefficients(coefficients.tolist(), progress.weights, ratio)
+        probs = second.probabilities(coefficients, np.array(progress.weights), group.counted_outcomes())
+        chosen = np.where(probs > second.random, coefficients / probs, 0.0)
+        return GroupCoefficients(chosen.tolist(), progress.weights, ratio, probs.tolist())
     coefficients = weighted_rloo(np.array(outcomes.rewards, float), np.array(progress.weights))
     return GroupCoefficients(coefficients.tolist(), None, ratio)
 

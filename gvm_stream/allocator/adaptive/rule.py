@@ -7,7 +7,7 @@
     gradient      = sum(w * (r - baseline) * grad log pi)  for the rewards r; it is multiplied by f'(p)
 
 f is the objective, V the variance of one rollout's gradient (`variance.py`), and c its tokens. `curriculum.py` has the
-preference and the strength, and `baseline.py` the baseline.
+preference and the strength, `baseline.py` the baseline, and `subsampling.py` the choice of the rollouts to train on.
 
 V and c, and so n, are estimated anew after every rollout. A weight depends only on rollouts that were launched earlier,
 so the gradient is unbiased whatever the rule has read: rewards, lengths or norms (variance spending: Fisher, Statistics
@@ -24,13 +24,14 @@ from collections.abc import Sequence
 from copy import copy
 from dataclasses import replace
 from math import ceil, sqrt
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 import msgspec
 import numpy as np
 
 from gvm_stream.allocator.adaptive.baseline import PriorBaseline
 from gvm_stream.allocator.adaptive.curriculum import curriculum_weights, preferences
+from gvm_stream.allocator.adaptive.subsampling import Subsampling
 from gvm_stream.allocator.adaptive.variance import PromptEvidence, predicted_variance
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.policies.base import Capabilities, Policy, PromptStats, register
@@ -40,6 +41,7 @@ BETWEEN_PROMPTS = 0.4
 """Ratio of the gradient variance between prompts to V. It is an assumption, since norms alone do not determine it."""
 MAX_WEIGHT = 10.0
 """Greatest importance weight. So even a solved prompt is sampled now and then, and a change is noticed."""
+MAX_TRAINING_COST = 1000
 SCALES = 64
 """Number of scales that are tried."""
 MIN_MEAN_SIZE = 2.0
@@ -50,6 +52,9 @@ MAX_BASELINE_ERROR = 0.45
 FIRST_ROUND, GROWTH, SMALL_GROUP = 1 / 3, 2, 4
 """A round launches this share of the rollouts that seem to be needed, or this multiple of those that have ended. A
 small group is launched whole."""
+SLACK = 1.5
+"""`TargetRule.slack` without a given target. A further round holds up its batch for the time of a response, during
+which a nearly empty engine is slow, whereas a size that is off by this factor costs its group 8 %."""
 
 
 @register("adaptive")
@@ -69,10 +74,16 @@ class Adaptive(Policy, frozen=True, kw_only=True):
     share. With 0, the gradient is that of the mean reward, unless `objective` is given."""
     keep_size: bool = False
     """Keep the number of prompts and the mean group size as they are given."""
+    training_cost: float | Literal["auto"] = "auto"
+    """Time of a trained token over that of a generated one. The higher it is, the more rollouts with small gradients
+    are left out of training; with 0, none is. `auto` takes the costs that a run measures, or the `Costs` of your loop.
+    With a number, plans do not depend on the clock."""
 
     def __post_init__(self) -> None:
         if not 0 <= self.curriculum <= 4:
             raise ValueError(f"curriculum = {self.curriculum} must be from 0 to 4")
+        if self.training_cost != "auto" and not 0 <= self.training_cost <= MAX_TRAINING_COST:
+            raise ValueError(f'training_cost = {self.training_cost} must be "auto" or from 0 to {MAX_TRAINING_COST}')
 
     def capabilities(self) -> Capabilities:
         return replace(
@@ -82,6 +93,7 @@ class Adaptive(Policy, frozen=True, kw_only=True):
             curriculum=self.curriculum > 0,
             sets_prompt_count=not self.keep_size,
             learned_estimates=True,
+            uses_costs=self.training_cost == "auto",
         )
 
     def preferences(self, stats: PromptStats, strata: Ints) -> Floats:
@@ -201,15 +213,22 @@ class TargetRule(msgspec.Struct, frozen=True):
     """Term that is added to n before it is rounded up. A random one from -1 to 0 keeps the mean of n."""
     baseline: PriorBaseline | None = None
     """None for the leave-one-out baseline."""
+    subsampling: Subsampling | None = None
+    """None to train on all rollouts that have a gradient."""
+    slack: float = 0.0
+    """Factor by which the need must exceed the launched rollouts for a further round. With one, all rollouts that seem
+    to be needed are launched at once."""
 
     def read(self, scored: Sequence[Scored]) -> TargetProgress:
         """Return the state of a group after these rollouts, which are in launch order."""
         evidence, weights, predictors = copy(self.evidence), list[float](), []
         weight_left, round_end, variance, share, last_reward = 1.0, 0, 0.0, 0.0, dict[bool, float]()
-        first_round = max(self.min_rollouts, SMALL_GROUP if self.baseline else 0)
+        first_round = max(self.min_rollouts, SMALL_GROUP if self.baseline else 0, self.max_rollouts * bool(self.slack))
         for ended, outcome in enumerate([*scored, None]):
             per_rollout = predicted_variance(self.slopes, known := evidence.predictors())
             needed = max(self.offset + self.scale * sqrt(per_rollout / evidence.cost), 1.0)
+            if 0 < (launched := (round_end - ended) / max(weight_left, 1e-9)) < needed < self.slack * launched:
+                needed = launched
             rollouts_left = ceil(weight_left * max(needed, self.min_rollouts) - 1e-9)
             rollouts_left = min(max(rollouts_left, round_end - ended), self.max_rollouts - ended)
             if round_end == ended:

@@ -21,7 +21,7 @@ from gvm_stream.allocator.driver.caller import Returned, RolloutCaller, RolloutF
 from gvm_stream.allocator.driver.records import TrainingBatch, WeightedRollout, outcome_of
 from gvm_stream.allocator.monitoring.reward_watch import RewardWatch
 from gvm_stream.allocator.online import OnlineAllocator
-from gvm_stream.allocator.types import Cancelled, ClosedGroup, Disposition, Outcome, WorkItem
+from gvm_stream.allocator.types import Cancelled, ClosedGroup, Outcome, WorkItem
 from gvm_stream.errors import DeadEngineError
 
 if TYPE_CHECKING:
@@ -153,9 +153,9 @@ class BatchStream:
         batch, self._training = self._training, None
         if batch is not None:
             dispositions = defaultdict(list)
-            for rollout in batch.rollouts:
-                disposition = Disposition.TRAINED if rollout.factor else Disposition.ZERO_SIGNAL
-                dispositions[disposition].append(rollout.rollout_id)
+            for group in self._allocator.batch(batch.step) or ():
+                for member in group.members:
+                    dispositions[member.disposition].append(member.rollout_id)
             self._allocator.commit(batch.step, self._allocator.version + 1, dispositions)
 
     async def _groups(self, step: int) -> tuple[ClosedGroup, ...]:

@@ -184,5 +184,7 @@ def _variances(group: OpenGroup, closed: ClosedGroup, norms: list[float], planne
     sampled = SampledGroup(coefficients, rewards, won > 0, closed.prior, weights, baseline.gap if baseline else 0.0)
     squared, signal = np.array(norms, float), 0.0
     if baseline and baseline.norm_ratio < 1 and closed.successes > 1:  # under a low baseline, S is a large part
-        signal = planner.repeated_signal(sampled, squared, np.array([member.tokens for member in closed.members]))
+        # Subsampling adds variance but no signal, and these coefficients have the mean squares of those before it.
+        before = sampled._replace(coefficients=coefficients * np.sqrt([one.train_prob for one in closed.members]))
+        signal = planner.repeated_signal(before, squared, np.array([member.tokens for member in closed.members]))
     return sampled.by_norms(squared, planner.settings.reference_rollouts, closed.weight, signal)

@@ -25,6 +25,8 @@ MEMORY_BATCHES, MEMORY_S = 8, 10.0
 SHARPNESS = 4
 """Exponent of a side's working time in its share of the pace. Batches vary, so the side that is less
 busy on average delays some of them, too."""
+IDLE_LEARNER = 0.7
+"""Working time of the learner, over that of the busiest side, up to which it would only wait if it did less."""
 BATCHES_AFTER_OUTAGE = 2
 """Number of batches that are not measured after an outage: the one that waited, and the next, during which producers
 may still report the time of the verdicts that waited."""
@@ -48,6 +50,9 @@ class MeasuredCosts(msgspec.Struct, frozen=True, kw_only=True):
     episode: float = 0.0
     """Time for which an episode waits for its agent, tools or environment. Waits overlap, so only the time that an
     engine idles for them is among the `delays`, where it adds to that of a verdict."""
+    totals: Costs | None = None
+    """The costs by which the adaptive rule subsamples. Sampling counts in full, since it may share a device with
+    training, and its own is paid for while it waits. Training counts unless the learner has time to spare."""
 
 
 class CostMeter:
@@ -133,18 +138,23 @@ class CostMeter:
             prompt = sums["prefill_seconds"] / sums["prefilled_tokens"]
         verdict = sums["verify_seconds"] / max(sums["verdicts"], 1)
         trained = sums["trained_seconds"] / max(sums["trained_tokens"], 1)
-        weights = pace if self._overlap else dict.fromkeys(pace, 1.0)
-        per_engine = weights["generation"] / len(self._workers)
         episodes = max(sums["episodes"], 1)
-        idle = per_engine * sums["idle_seconds"] / episodes
-        delays = Costs(
-            prompt_token=per_engine * prompt,
-            generated_token=max(per_engine * generated, 1e-12),
-            verdict=weights["verification"] * verdict / sum(self._workers.values()) + idle,
-            trained_token=weights["training"] * trained,
-            batch=(weights["generation"] * busy["updates"] + weights["training"] * busy["steps"]) / busy["batches"],
-            trained_failures=sums["trained_failures"] / sums["failures"] if sums["failures"] else 1.0,
-        )
+
+        def weighted(generation: float, verification: float, training: float) -> Costs:
+            if not self._overlap:
+                generation = verification = training = 1.0
+            per_engine = generation / len(self._workers)
+            idle = per_engine * sums["idle_seconds"] / episodes
+            return Costs(
+                prompt_token=per_engine * prompt,
+                generated_token=max(per_engine * generated, 1e-12),
+                verdict=verification * verdict / sum(self._workers.values()) + idle,
+                trained_token=training * trained,
+                batch=(generation * busy["updates"] + training * busy["steps"]) / busy["batches"],
+                trained_failures=sums["trained_failures"] / sums["failures"] if sums["failures"] else 1.0,
+            )
+
+        learner_busy = (pace["training"] / max(pace.values())) ** (1 / SHARPNESS)
         sides = [*pace, "episodes"] if busy["episodes"] else pace
         return MeasuredCosts(
             episode=sums["wait_seconds"] / episodes,
@@ -153,7 +163,8 @@ class CostMeter:
             verdict=verdict,
             trained_token=trained,
             pace=pace,
-            delays=delays,
+            delays=weighted(**pace),
+            totals=weighted(1.0, 1.0, max(learner_busy - IDLE_LEARNER, 0.0) / (1 - IDLE_LEARNER)),
             batch_seconds={side: busy[side] / busy["batches"] for side in sides},
             computed_share=computed,
         )
