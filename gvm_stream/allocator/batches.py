@@ -178,7 +178,7 @@ class BatchAllocator:
             self._estimates.set_prompt_tokens(np.array(self._positions(prompts), np.int64), counts)
 
     def set_costs(self, costs: Costs | None) -> None:
-        """Have `select` choose by seconds instead of by tokens.
+        """Have `elimination` select by seconds instead of by tokens, or have `adaptive` subsample.
 
         Args:
             costs: The costs, or None to count tokens.
@@ -187,7 +187,8 @@ class BatchAllocator:
             ValueError: For anything but `Costs` or None, and for a policy that does not use costs.
         """
         if check_costs(costs) and not self.settings.capabilities.uses_costs:
-            raise ValueError(f"costs have no effect with policy {self.settings.policy!r}; expected elimination")
+            expected = "elimination, or adaptive without a training_cost"
+            raise ValueError(f"costs have no effect with policy {self.settings.policy!r}; expected {expected}")
         self._planner.costs = costs
 
     def candidates_for(self, count: int) -> int:

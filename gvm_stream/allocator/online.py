@@ -211,9 +211,11 @@ class OnlineAllocator:
     def set_costs(self, costs: Costs | None, *, allocate: bool = True) -> None:
         """Set the costs in seconds, by which `time_gain` is measured from now on.
 
+        With a cost of trained tokens, `adaptive` subsamples: some small coefficients become 0, and the others larger.
+
         Args:
             costs: The costs, or None to count tokens.
-            allocate: Whether `elimination` also chooses prompts and group sizes by them instead of by tokens.
+            allocate: Whether `adaptive` and `elimination` also allocate by them instead of by tokens.
 
         Raises:
             ValueError: For anything but `Costs` or None.

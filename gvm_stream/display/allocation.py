@@ -138,6 +138,10 @@ def summary_rows(report: RunReport) -> Iterator[tuple[str, str]]:
         yield "selection", f"{_selection(report)}; at the end, {rare} of {counts.total():,}{_spent(report)}"
     elif (share := report.get("zero_signal_share")) is not None:
         yield "no signal", f"in {share:.0%} of the groups, every advantage was 0"
+    if left_out := (tokens := report["tokens"]).get("left_out"):
+        total = left_out + tokens["trained"] + tokens["zero_signal"]
+        shares = f"{tokens['trained'] / total:.0%} of the tokens", f"{left_out / total:.0%}"
+        yield "subsampling", "trained on {}, and left out {} that had small gradients".format(*shares)
     if replayed := fmean(row["stats"].get("replay_share", 0) for row in report["history"]["steps"]):
         yield "replay", f"stored successes had {replayed:.0%} of the positive advantages"
     if variance:

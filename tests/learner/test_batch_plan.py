@@ -37,6 +37,15 @@ def test_each_group_is_centred_by_itself_whatever_its_size() -> None:
     assert plan.zero_signal_groups == 1
 
 
+def test_rollouts_that_subsampling_has_left_out_have_their_own_disposition_and_change_no_weight() -> None:
+    out, kept = (msgspec.structs.replace(rollout(3, 1.0), coefficient=0.0, left_out=True), {"coefficient": 0.75})
+    mixed = group(1, msgspec.structs.replace(rollout(1, 1.0), **kept), msgspec.structs.replace(out, work=2))
+    plan = planned([mixed, group(2, out)], replace(RLOO, advantage=Allocated()), 1)
+    assert [(r.rollout_id, r.advantage * r.loss_weight) for r in plan.rows] == [(1, 0.75 / 2)]
+    assert plan.fates == {"trained": (1,), "zero_signal": (), "stale": (), "left_out": (2, 3)}
+    assert plan.zero_signal_groups == 0
+
+
 def test_rollouts_without_signal_count_in_the_coefficients_of_the_others() -> None:
     groups = [group(1, rollout(1, 1.0), rollout(2, 0.0)), group(2, rollout(3, 1.0), rollout(4, 1.0))]
     assert [r.loss_weight for r in planned(groups, RLOO, 1).rows] == [0.25, 0.25]

@@ -72,7 +72,7 @@ def _exact(keep: Path) -> list[Exact]:
 
 CONSTANTS: dict[Callable[[Path, Path, int], dict[str, float]], str] = {
     variance: """rule.BETWEEN_PROMPTS rule.MAX_WEIGHT rule.SCALES rule.MIN_MEAN_SIZE rule.MAX_BASELINE_ERROR
-        baseline.MIN_ADVANTAGE feedback.PRIOR_ROLLOUTS feedback.PRIOR_NORMS feedback.MAX_CHANGE feedback.UNIT_RATE
+        baseline.MIN_BASELINE feedback.PRIOR_ROLLOUTS feedback.PRIOR_NORMS feedback.MAX_CHANGE feedback.UNIT_RATE
         variance.PRIOR_SLOPES variance.PRIOR_PRECISION variance.MAX_SLOPE variance.MIN_RELATIVE variance.MEMORY""",
     selection: """curriculum.COST_POWER curriculum.MIN_PREFERENCE curriculum.MAX_PREFERENCE curriculum.KEPT_SHARE
         curriculum.MAX_SIGNAL planner.PRIOR_SAMPLE selection.draw.MIN_CANDIDATES selection.draw.MAX_CANDIDATES""",
@@ -84,7 +84,7 @@ CONSTANTS: dict[Callable[[Path, Path, int], dict[str, float]], str] = {
 REMOVALS: dict[Callable[[Path, Path, int], dict[str, float]], dict[str, tuple[str, object]]] = {
     variance: {
         "k = 1": ("planner.norm_ratios", lambda stats: np.ones(len(stats.prompts))),
-        "no rounding of the baseline": ("baseline.MIN_ADVANTAGE", 0.0),
+        "no rounding of the baseline": ("baseline.MIN_BASELINE", 0.0),
         "no smallest group by the baseline": ("rule.Candidates.with_good_baselines", lambda self: self),
         "no least mean size": ("rule.MIN_MEAN_SIZE", 0.0),
         "no skipping": ("rule.MAX_WEIGHT", 1.0),

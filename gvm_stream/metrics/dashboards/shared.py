@@ -47,7 +47,8 @@ def spent(metric: str, limit: str) -> str:
 PROGRESS = Curve("time() - gvm_last_progress_timestamp_seconds", "{{role}} {{instance}}")
 TOKENS_BY_FATE = graph(
     "Tokens by disposition",
-    "Every generated token has one disposition; the height is their total. The trained ones are the aim.",
+    "Every generated token has one disposition; the height is their total. Those in left_out had a gradient too "
+    "small to be worth the learner's time.",
     "short",
     Curve("sum by (fate) (gvm_tokens)", "{{fate}}"),
     stacked=True,

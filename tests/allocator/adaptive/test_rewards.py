@@ -98,7 +98,7 @@ def test_a_response_without_a_verdict_ranks_with_the_mean_of_its_prompt_and_not_
 
 
 def test_the_rare_failures_of_solved_prompts_are_balanced_by_few_of_their_successes():
-    made, rng = adaptive(), Random(0)
+    made, rng = adaptive(options={"training_cost": 2}), Random(0)
     batches = run_steps(made, 60, lambda item: scored(rng.random() < 0.96, energy=1))[10:]
     members = [member for groups in batches for group in groups for member in group.members]
     up, down = (sum(max(sign * member.coefficient, 0) for member in members) for sign in (1, -1))

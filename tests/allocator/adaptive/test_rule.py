@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from gvm_stream.allocator.adaptive.baseline import PriorBaseline
-from gvm_stream.allocator.adaptive.rule import TargetRule
+from gvm_stream.allocator.adaptive.rule import SLACK, TargetRule
 from gvm_stream.allocator.adaptive.variance import PromptEvidence
 from gvm_stream.allocator.coefficients import rloo, weighted_rloo
 from gvm_stream.allocator.statistics.sampling_variance import SampledGroup
@@ -85,8 +85,9 @@ def test_in_a_larger_group_the_baseline_is_the_linear_one_with_the_least_varianc
 
 @pytest.mark.parametrize("k", [1, 0.67, 0.1])
 @pytest.mark.parametrize("size", [1, 2, 8])
-def test_the_baseline_of_a_solved_prompt_is_the_reward_of_a_success_whatever_the_norms(size, k):
-    assert not PriorBaseline(200, 0.5, 0, 1, k).coefficients([1.0] * size, [True] * size, [1 / size] * size).any()
+def test_the_baseline_of_a_solved_prompt_is_just_below_the_reward_of_a_success_whatever_the_norms(size, k):
+    found = PriorBaseline(200, 0.5, 0, 1, k).coefficients([1.0] * size, [True] * size, [1 / size] * size)
+    assert 0 < found.sum() <= 0.5 / (200 * k + 0.5) + 1e-12
 
 
 def test_among_rewards_of_two_values_an_odd_one_changes_only_its_own_advantage():
@@ -96,10 +97,33 @@ def test_among_rewards_of_two_values_an_odd_one_changes_only_its_own_advantage()
 
 
 @pytest.mark.parametrize("weights", [[1.0], [0.5, 0.5], [0.5, 0.25, 0.25]])
-def test_only_the_expected_outcome_of_a_nearly_solved_prompt_has_no_gradient(weights):
-    baseline, size = PriorBaseline(5, 0.3, 0.1, 0.7 - 0.1), len(weights)
-    assert not baseline.coefficients([0.7] * size, [True] * size, weights).any()
-    assert (baseline.coefficients([0.1] * size, [False] * size, weights) < 0).all()
+def test_only_the_expected_outcome_of_a_nearly_hopeless_prompt_has_no_gradient(weights):
+    baseline, size = PriorBaseline(0.3, 5, 0.1, 0.7 - 0.1), len(weights)
+    assert not baseline.coefficients([0.1] * size, [False] * size, weights).any()
+    assert (baseline.coefficients([0.7] * size, [True] * size, weights) > 0).all()
+
+
+@pytest.mark.parametrize("least", [0.15, 0.3, 0.5])
+def test_failures_have_no_gradient_where_that_beats_subsampling_them(least):
+    for p in np.arange(0.02, 0.5, 0.02):
+        b = np.linspace(0, p, 200)
+        of_failures = np.where(b < least, 2 * b * least, b**2 + least**2)  # variance plus cost, at the best q
+        best = b[(p * (1 - b) ** 2 + (1 - p) * of_failures).argmin()]
+        low, _ = PriorBaseline(100 * p, 100 * (1 - p), 0, 1, min_coefficient=least).endpoints(0)
+        assert (low == 0) == (best == 0)
+
+
+def test_without_a_target_a_group_gets_a_further_round_only_for_a_large_surprise():
+    def size(slack, norm):
+        rule = TargetRule(
+            PromptEvidence(2, 2, 10, 9, 1, 0.25, 1, 0, 1, 1), (0, 0, 1, 0, 0), 6, 1, 32, True, 0, slack=slack
+        )
+        progress = rule.read([scored(energy=norm)] * rule.read(()).round_end)
+        assert progress.round_end > 2 or progress.variance_ratio <= 1
+        return progress.round_end
+
+    assert [size(0, norm) for norm in (1, 2, 4)] == [2, 3, 3]
+    assert [size(SLACK, norm) for norm in (1, 2, 4)] == [2, 2, 3]
 
 
 @pytest.mark.parametrize("size", [2, 3])

@@ -61,6 +61,14 @@ def test_only_the_side_that_sets_the_pace_delays_the_run_unless_they_take_turns(
     assert measured(producers=2).delays.generated_token == pytest.approx(0.005 / 2, rel=0.01)
 
 
+def test_subsampling_counts_sampling_in_full_and_training_unless_the_learner_would_only_wait():
+    busy, idle = measured(training=12).totals, measured(training=2).totals
+    assert (busy.generated_token, busy.trained_token) == pytest.approx((0.005, 0.024))
+    assert (idle.generated_token, idle.trained_token) == (pytest.approx(0.005), 0)
+    assert measured(training=12, verdict=1).totals.trained_token == 0
+    assert measured(training=2, overlap=False).totals.trained_token == pytest.approx(0.004)
+
+
 def test_a_rollout_costs_its_share_of_the_time_that_the_engine_idles_for_episodes():
     costs = measured(training=6, idle=16)
     assert measured(training=6).pace["generation"] < 0.2 < 0.95 < costs.pace["generation"]
@@ -153,6 +161,40 @@ def test_the_journal_and_the_snapshot_restore_the_costs_and_the_plans(cost):
         state = initial_state(settings, prompt_set())
         recover(state, *saved)
         assert msgspec.msgpack.encode(state.state_dict()) == changes.snapshot
+
+
+def left_out(desk, batches):
+    """Train on batches in which nine rollouts in ten succeed, and return the ids of those that are left out."""
+    peer, found = producer(), []
+    for step in range(batches):
+        while (batch := desk.dispatcher.batch(step)) is None:
+            orders = desk.training(peer)
+            desk.tell(peer, *(rollout_of(one, reward=float(one.work % 10 > 0), version=step) for one in orders))
+        own = {one.work: one.left_out is True for group in batch.groups for one in group.rollouts}
+        fates = {name: tuple(one for one in own if own[one] == out) for name, out in (("trained", 0), ("left_out", 1))}
+        stats = msgspec.structs.replace(STATS, pass_seconds=4.0, computed_tokens=100)
+        desk.dispatcher.costs.observe_heartbeat(peer.key, heartbeat(step))
+        desk.dispatcher.commit(msgspec.structs.replace(done(batch, step + 1), fates=fates, stats=stats), 5.0 * step)
+        peer.version, found = step + 1, [*found, *fates["left_out"]]
+    return found
+
+
+def test_a_replay_of_the_journal_leaves_out_the_same_rollouts():
+    settings = config(steps=20, per_step=8, policy="adaptive")
+    desk = Desk(settings)
+    assert desk.state.allocator.account.rollouts["left_out"] == 0 < len(ids := left_out(desk, 10))
+    assert (desk.state.allocator.account.rollouts["left_out"], desk.state.conserved) == (len(ids), True)
+    changes = desk.dispatcher.take_changes(snapshot=True)
+    for saved in ((None, changes.journal), (changes.snapshot, [])):
+        state = initial_state(settings, prompt_set())
+        recover(state, *saved)
+        assert msgspec.msgpack.encode(state.state_dict()) == changes.snapshot
+
+
+@pytest.mark.parametrize("key", ["kl_coefficient", "entropy_bonus"])
+def test_nothing_is_left_out_if_the_learner_trains_on_every_rollout_anyway(key):
+    settings, replace = config(steps=20, per_step=8, policy="adaptive"), msgspec.structs.replace
+    assert not left_out(Desk(replace(settings, learner=replace(settings.learner, **{key: 0.01}))), 10)
 
 
 def test_the_first_batch_waits_for_the_evaluation_and_starts_from_its_accuracy():

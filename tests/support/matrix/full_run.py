@@ -67,6 +67,7 @@ def full_run(row: Row, folder: Path) -> None:
         assert not content["tokens"]["stale"]
         assert None not in content["heldout_greedy"] or content["config"]["eval"]["temperature"] != "auto"
         assert not ((row.reward == "outage" or row in EPISODES) and content["without_verdict"])
+        assert content["tokens"]["left_out"] or row.extra != "subsample"
         if row.extra == "pace":
             (used,) = set(re.findall(r"weights are published in (/dev/shm\S+)", logs))
             assert not Path(used).exists()

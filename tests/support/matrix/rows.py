@@ -123,6 +123,8 @@ EXTRA = [
     Row("Gemma-3", weights="lora", ranks=2, extra="pace"),
     Row("Qwen3", "bfloat16", weights="lora", ranks=2, extra="keep"),
     Row("Qwen2", "bfloat16", "vllm", "lora", ranks=2, reward="shaped", extra="merge"),
+    Row("Qwen3", "bfloat16", "vllm", "lora", ranks=2, extra="subsample"),
+    Row("Gemma-3", reward="shaped", extra="subsample"),
 ]
 ADAPTERS = [
     Row("Qwen3-MoE", weights="adapter", ranks=2, average="ema", extra="remote"),
@@ -315,6 +317,9 @@ def write_config(row: Row, folder: Path) -> Path:
     if row.extra == "auto_lr":
         config["learner"] |= {"lr": "auto", "schedule": "linear", "max_grad_norm": "auto"}
         del config["learner"]["muon_lr"]
+    if row.extra == "subsample":
+        config["allocation"] |= {"prompts_per_step": 16, "options": {"training_cost": 10}}
+        config["learner"]["kl_coefficient"] = 0
     if row.extra == "merge":
         config["learner"] |= {"mini_batches": 4, "merge_mini_batches": True}
     if row.extra in ("prefix", "merge"):
