@@ -17,15 +17,14 @@ from benchmarks.quality.long_races.results import Arms, Runs, interval, lead, me
 from benchmarks.quality.long_races.table import markdown, ratio
 from benchmarks.quality.long_races.trial import GRPO, UNTUNED, Trial
 
-SEEDS = range(211, 216)
+SEEDS = range(211, 214)
 COSTS = {"tokens": "Tokens", "seconds": "CPU time", "gpu_seconds": "GPU time, calculated"}
-CURVE = "learner.checkpoint_every=10 learner.keep_checkpoints=0"
+CURVE = "learner.checkpoint_every=11 learner.keep_checkpoints=0"
 """Keys with which the runner evaluates a run on its way. They stand in for smaller budgets where runs are long."""
 
 
 class Race(NamedTuple):
     task: str
-    seeds: range
     budgets: tuple[int, ...]
     """Budgets of the default in tokens, in rising order. GRPO has the last."""
     keys: str
@@ -46,16 +45,16 @@ def races() -> list[Race]:
     as_on_gpu = f"allocation.options.training_cost={rates()['trained_tokens'] / rates()['tokens']:.1f}"
     small, budgets = {"default": "", "default, GPU's costs": as_on_gpu}, (lag.TOKENS // 2, lag.TOKENS)
     return [
-        Race("instructions", SEEDS[:3], (50_000,), UNTUNED, {"default": CURVE}),
-        Race("noisy", SEEDS, budgets, UNTUNED, small),
-        Race("noisy_dead", SEEDS, budgets, lag.chosen(1), small),
+        Race("instructions", (50_000,), UNTUNED, {"default": CURVE}),
+        Race("noisy", budgets, UNTUNED, small),
+        Race("noisy_dead", budgets, lag.chosen(1), small),
     ]
 
 
 def trials() -> Iterator[Trial]:
     for race in races():
-        yield Trial(race.task, SEEDS[0], 0, "start")
-        yield from (Trial(race.task, seed, *one) for seed in race.seeds for arm in race.arms().values() for one in arm)
+        yield lag.START._replace(task=race.task)
+        yield from (Trial(race.task, seed, *one) for seed in SEEDS for arm in race.arms().values() for one in arm)
 
 
 def with_checkpoints(runs: Runs) -> list[Runs]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import unicodedata
 from array import array
 from collections import Counter
@@ -112,14 +113,12 @@ class Survey:
         respelled: list[tuple[int, int, int]] = []  # that key, a row whose answer has another text, and the first row
         categories, repeats, images = Categories(data), Counter[int](), UnusedImages(getattr(data, split))
         read = partial(read_prompt, data, verifier, encoder if data.images else None, split, name=source.name)
+        bound = _TokenBound(math.inf if isinstance(shortest, Problem) else len(shortest))
         for row in self._rows(source, split):
             prompt = read(row)
-            if (
-                isinstance(prompt, Prompt)
-                and not data.images
-                and (isinstance(shortest, Problem) or _max_tokens(prompt.text, len(shortest)) > self.max_prompt_tokens)
-            ):
+            if isinstance(prompt, Prompt) and not data.images and bound.of(prompt.text) > self.max_prompt_tokens:
                 prompt = read_prompt(data, verifier, encoder, split, row, source.name)
+                bound.observe(prompt)
             if isinstance(prompt, Problem):
                 self.too_long += prompt.problem == "too_long"
                 self.problem = self.problem or prompt.detail
@@ -188,7 +187,24 @@ class Survey:
             self.answer_tokens = max(self.answer_tokens, self._tokens(answer))
 
 
-def _max_tokens(text: str, per_message: int) -> int:
+class _TokenBound:
+    """Upper bounds on the tokens of prompts. Instructions and examples that they share count by an encoded one."""
+
+    def __init__(self, per_message: float) -> None:
+        self._per_message, self._shared, self._tokens = per_message, "", 0
+
+    def observe(self, encoded: Prompt | Problem) -> None:
+        if isinstance(encoded, Prompt):
+            self._shared = "".join(encoded.text.rpartition("\n\n")[:2])
+            self._tokens = len(encoded.tokens) // TOKEN_BYTES
+
+    def of(self, text: str) -> float:
+        if self._shared and text.startswith(self._shared):
+            return self._tokens + _max_tokens(text[len(self._shared) :], self._per_message)
+        return _max_tokens(text, self._per_message)
+
+
+def _max_tokens(text: str, per_message: float) -> float:
     """Return an upper bound on the tokens of a text, which spares most rows the tokenizer: one for each byte, and the
     chat template's for each paragraph, since any may be a message."""
     size = len(text) if text.isascii() else max(len(text.encode()), len(unicodedata.normalize("NFKC", text).encode()))

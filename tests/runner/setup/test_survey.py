@@ -5,6 +5,7 @@ import shutil
 
 import pytest
 
+from gvm_stream.data.chat_template import PromptEncoder
 from gvm_stream.data.store import left_out
 from gvm_stream.errors import DataError
 from gvm_stream.models.tokens import load_tokenizer
@@ -144,3 +145,12 @@ def test_an_agent_has_room_for_its_instructions_beside_the_longest_row(tmp_path,
 def test_messages_get_room_for_the_kept_tokens_of_a_group(tmp_path):
     given = ["sampling.max_tokens=500", "sampling.top_k=4096", "run.recipe=grpo", "allocation.rollouts_per_prompt=32"]
     assert decided(tmp_path, SHORT[:200], *given).stream.max_message_mib == 318
+
+
+def test_rows_with_shared_instructions_are_encoded_only_if_they_may_be_longer(tmp_path, monkeypatch):
+    encoded, encode = [], PromptEncoder.encode
+    monkeypatch.setattr(PromptEncoder, "encode", lambda self, chat: encoded.append(chat) or encode(self, chat))
+    rows = [{"prompt": "1\n\n" * 26 + f"{n}=", "answer": n} for n in range(3000)]
+    assert decided(tmp_path, rows).data.max_prompt_tokens == 128
+    assert len(encoded) < len(rows)
+    assert decided(tmp_path, [*rows, {"prompt": "1\n\n" * 26 + "2" * 50, "answer": 2}]).data.max_prompt_tokens == 256
