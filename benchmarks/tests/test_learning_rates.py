@@ -12,7 +12,13 @@ ROOT = Path(__file__).parents[2]
 
 def test_the_untuned_arm_sets_no_key_of_the_method():
     keys = CASES["spans"].untuned()[0].config()
-    assert keys.keys() == {"run.max_generated_tokens", "sampling.max_tokens", "run.seed", "metrics.port"}
+    assert keys.keys() == {
+        "run.max_generated_tokens",
+        "sampling.max_tokens",
+        "run.seed",
+        "metrics.port",
+        "eval.every_steps",
+    }
 
 
 def test_the_grid_grows_until_its_best_rate_lies_inside():

@@ -9,7 +9,7 @@ import msgspec
 import numpy as np
 
 from gvm_stream.allocator.adaptive.rule import TargetProgress
-from gvm_stream.allocator.adaptive.subsampling import Work
+from gvm_stream.allocator.adaptive.subsampling import WorkSums
 from gvm_stream.allocator.adaptive.variance import PromptEvidence, VarianceModel
 from gvm_stream.allocator.estimates.table import Estimates
 from gvm_stream.allocator.policies import PromptStats
@@ -83,7 +83,7 @@ class RuleFeedback(msgspec.Struct):
     """Variance of real gradients over that by the squared norms. A given target is divided by it."""
     lacks_verdicts: bool = False
     """True from a share `RARE` of missing verdicts on, until it has fallen to `RARE_AGAIN`."""
-    work: Work = Work()
+    work: WorkSums = WorkSums()
     """Variance and tokens of the recent batches."""
 
     @property

@@ -34,7 +34,7 @@ from gvm_stream.allocator.adaptive.rule import (
     TargetProgress,
     TargetRule,
 )
-from gvm_stream.allocator.adaptive.subsampling import Subsampling, Work
+from gvm_stream.allocator.adaptive.subsampling import Subsampling, WorkSums
 from gvm_stream.allocator.adaptive.variance import PromptEvidence, predicted_variance
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.coefficients import rloo, weighted_rloo
@@ -284,9 +284,9 @@ class AdaptivePlanner(GroupPlanner):
         if batch.relative_target:
             self.feedback.observe(batch.relative_target, with_progress(groups, variances), pooled=True)
 
-    def _work(self, group: OpenGroup, closed: ClosedGroup) -> Work:
+    def _work(self, group: OpenGroup, closed: ClosedGroup) -> WorkSums:
         weighted = closed.weight * np.array([member.coefficient for member in closed.members])
-        return Work.of_group(
+        return WorkSums.of_group(
             weighted, group.counted_outcomes(), self.estimates.prompt_tokens(np.array([group.prompt]))[0]
         )
 

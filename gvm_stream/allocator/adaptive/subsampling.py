@@ -56,7 +56,7 @@ class Subsampling(msgspec.Struct, frozen=True):
         return np.where(coefficients, found.clip(abs(coefficients) / weights / self.max_advantage).clip(0, 1), 1.0)
 
 
-class Work(NamedTuple):
+class WorkSums(NamedTuple):
     """Sums over some groups."""
 
     variance: float = 0.0
@@ -69,18 +69,18 @@ class Work(NamedTuple):
     trained_prompt_tokens: float = 0.0
 
     @classmethod
-    def of_group(cls, weighted: Floats, scored: Sequence[Scored], prompt_tokens: float) -> Work:
+    def of_group(cls, weighted: Floats, scored: Sequence[Scored], prompt_tokens: float) -> WorkSums:
         """`weighted` [n] are the coefficients that were trained with, times the weight of the group."""
         norms, tokens = sq_norms(scored), np.array([one.tokens for one in scored])
         sums = weighted**2 @ norms, norms.sum(), len(scored), tokens.sum(), prompt_tokens
         return cls(*map(float, (*sums, tokens @ (weighted != 0), prompt_tokens * weighted.any())))
 
-    def after(self, groups: Sequence[Work]) -> Work:
+    def after(self, groups: Sequence[WorkSums]) -> WorkSums:
         """Return these sums, discounted, plus those of a new batch."""
-        new = Work(*map(math.fsum, zip(*groups, strict=True)))
+        new = WorkSums(*map(math.fsum, zip(*groups, strict=True)))
         limit = MAX_VARIANCE * self.variance * max(new.rollouts / self.rollouts, 1) if self.variance else math.inf
         new, keep = new._replace(variance=min(new.variance, limit)), math.exp(-new.rollouts / MEMORY)
-        found = Work(*(keep * old + more for old, more in zip(self, new, strict=True)))
+        found = WorkSums(*(keep * old + more for old, more in zip(self, new, strict=True)))
         return found if math.isfinite(sum(found)) else self
 
     def price(self, time: TimeModel) -> float:

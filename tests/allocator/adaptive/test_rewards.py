@@ -7,18 +7,10 @@ from statistics import fmean
 import msgspec
 import pytest
 
-from gvm_stream.allocator import Rollouts, Unscorable
-from tests.support.allocator_host import allocator, run_steps, scored
+from gvm_stream.allocator import Unscorable
+from tests.support.adaptive_rule import adaptive, number
+from tests.support.allocator_host import run_steps, scored
 from tests.support.reward_cases import PASS_RATES, REWARDS, error_per_token
-
-
-def adaptive(prompts=200, **changes):
-    given = {"policy": "adaptive", "budget": Rollouts(rollouts=2), "min_rollouts": 1, "max_rollouts": 32, "max_lag": 0}
-    return allocator(prompts, **given | {"prompts_per_step": 32, "steps": None} | changes)
-
-
-def number(item_or_group):
-    return int(item_or_group.prompt.removeprefix("train-"))
 
 
 def advantages(group):

@@ -10,23 +10,8 @@ from gvm_stream.allocator.adaptive.rule import SLACK, TargetRule
 from gvm_stream.allocator.adaptive.variance import PromptEvidence
 from gvm_stream.allocator.coefficients import rloo, weighted_rloo
 from gvm_stream.allocator.statistics.sampling_variance import SampledGroup
+from tests.support.adaptive_rule import bandit, ends
 from tests.support.allocator_host import scored
-
-
-def bandit(seed, rewards):
-    """Return the probabilities of three responses, their scores, and the gradient of the expected reward."""
-    chances = np.random.default_rng(seed).dirichlet([2, 2, 2])
-    scores = np.eye(3) - chances
-    return chances, scores, chances * rewards @ scores
-
-
-def ends(rule, outcomes, path=()):
-    progress = rule.read([outcomes[k] for k in path])
-    if progress.round_end == len(path):
-        yield list(path), progress
-    else:
-        for k in range(3):
-            yield from ends(rule, outcomes, (*path, k))
 
 
 @pytest.mark.parametrize("rewards", [(1, 0, 0), (1, 1, 0), (0.9, 0.3, -2), (100.1, 100.2, 100.7)])

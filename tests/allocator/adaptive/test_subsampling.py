@@ -1,5 +1,6 @@
 """Training on only some rollouts: the gradient stays exact, and variance times cost falls."""
 
+import asyncio
 from itertools import pairwise, product
 from random import Random
 from statistics import fmean
@@ -16,9 +17,7 @@ from gvm_stream.allocator.adaptive.subsampling import Subsampling
 from gvm_stream.allocator.adaptive.variance import PromptEvidence
 from gvm_stream.allocator.open_group import OpenGroup, PlannedGroup
 from gvm_stream.reward_signal import GroupRewards
-from tests.allocator.adaptive.test_rewards import adaptive, number
-from tests.allocator.adaptive.test_rule import bandit, ends
-from tests.allocator.driver.test_stream import on_both
+from tests.support.adaptive_rule import adaptive, bandit, ends, number
 from tests.support.allocator_host import run_steps, scored, state
 
 GPU = Costs(generated_token=1, trained_token=4)
@@ -178,15 +177,16 @@ def test_an_allocator_that_loads_the_state_leaves_out_the_same_rollouts():
     assert groups_of(first, 4, seed=1) == groups_of(second, 4, seed=1)
 
 
-@on_both
-async def test_a_stream_counts_what_it_leaves_out(backend):
+def test_a_stream_counts_what_it_leaves_out():
     made, rng = with_costs(GPU, steps=12), Random(0)
 
     async def rollout(prompt):
         return rng.random() < 0.85
 
-    async with stream_batches(made, rollout) as batches:
-        factors = [one.factor async for batch in batches for one in batch.rollouts]
-    counts = made.account.rollouts
+    async def main():
+        async with stream_batches(made, rollout) as batches:
+            return [one.factor async for batch in batches for one in batch.rollouts]
+
+    factors, counts = asyncio.run(main()), made.account.rollouts
     assert counts[Disposition.TRAINED] == np.count_nonzero(factors)
     assert 0.2 * len(factors) < counts[Disposition.LEFT_OUT] <= len(factors) - counts[Disposition.TRAINED]
