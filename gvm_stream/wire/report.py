@@ -343,6 +343,8 @@ class CostsReport(TypedDict):
     meanwhile counts as generation in `pace`, and is `episodes` in `batch_seconds`."""
     delays: dict[str, float]
     """Seconds by which each of the four, and a `batch` by itself, delays the run; and the share `trained_failures`."""
+    totals: NotRequired[dict[str, float] | None]
+    """The same figures as [subsampling](allocation.md#subsampling) counts them."""
     batch_seconds: NotRequired[dict[str, float]]
     """Working time of `generation`, `verification` and `training` for a batch."""
 
