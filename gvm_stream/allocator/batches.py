@@ -187,8 +187,8 @@ class BatchAllocator:
             ValueError: For anything but `Costs` or None, and for a policy that does not use costs.
         """
         if check_costs(costs) and not self.settings.capabilities.uses_costs:
-            expected = "elimination, or adaptive without a training_cost"
-            raise ValueError(f"costs have no effect with policy {self.settings.policy!r}; expected {expected}")
+            given = "a number as training_cost" if self._adaptive else f"policy {self.settings.policy!r}"
+            raise ValueError(f'costs have no effect with {given}; expected elimination, or adaptive with "auto"')
         self._planner.costs = costs
 
     def candidates_for(self, count: int) -> int:

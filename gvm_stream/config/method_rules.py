@@ -36,6 +36,7 @@ def check_methods(config: Config, advantage: Advantage, loss: Loss) -> None:
     check_pair(learner.advantage, advantage, learner.loss, loss)
     if loss.peers or advantage.measured or isinstance(advantage, WithCritic):
         require_whole_responses(config)
+    _check_subsampling(config, loss)
     if learner.teacher or loss.needs_lesson or loss.taught:
         _check_teacher(config, loss)
 
@@ -55,6 +56,24 @@ def require_whole_responses(config: Config) -> None:
             f"learner.advantage = {learner.advantage!r} and learner.loss = {learner.loss!r} compare whole "
             f"responses, but an environment may divide them into several contexts "
             f"({config.environment.setting})"
+        )
+
+
+def _check_subsampling(config: Config, loss: Loss) -> None:
+    learner, cost = config.learner, config.allocation.options.get("training_cost", 0)
+    causes = {
+        "kl_coefficient": learner.kl_coefficient,
+        "entropy_bonus": learner.entropy_bonus,
+        "loss": loss.every_rollout,
+    }
+    if (
+        cost not in (0, "auto")
+        and config.allocation.policy == "adaptive"
+        and (key := next(filter(causes.get, causes), ""))
+    ):
+        raise ValueError(
+            f"allocation.options.training_cost = {cost} saves nothing with learner.{key} = {getattr(learner, key)}, "
+            'which trains on every rollout; expected "auto" or 0'
         )
 
 

@@ -344,7 +344,7 @@ class CostsReport(TypedDict):
     delays: dict[str, float]
     """Seconds by which each of the four, and a `batch` by itself, delays the run; and the share `trained_failures`."""
     totals: NotRequired[dict[str, float] | None]
-    """The same figures as [subsampling](allocation.md#subsampling) counts them."""
+    """The same figures as [subsampling](allocation.md#subsampling) counts them, unless `training_cost` is given."""
     batch_seconds: NotRequired[dict[str, float]]
     """Working time of `generation`, `verification` and `training` for a batch."""
 

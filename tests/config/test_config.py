@@ -165,6 +165,13 @@ def test_a_wrong_value_is_one_sentence_with_key_value_expectation_and_file(raw: 
         (minimal(allocation={"min_rollouts": 9}), ["rollouts_per_prompt = 8", "min_rollouts = 9"]),
         (minimal(allocation={"prior": [0, 1]}), ["allocation.prior = [0.0, 1.0]", "above 0"]),
         (minimal(allocation={"policy": "greedy"}), ["[allocation]", "policy 'greedy' is unknown", "neyman"]),
+        (minimal(allocation={"policy": "gvm", "options": {"alpha": "much"}}), ["[allocation]", "for alpha = 'much'"]),
+        (
+            minimal(
+                allocation={"policy": "adaptive", "options": {"training_cost": 3}}, learner={"kl_coefficient": 0.1}
+            ),
+            ["training_cost = 3 saves nothing with learner.kl_coefficient = 0.1"],
+        ),
         (minimal(allocation={"policy": "gvm", "options": {"gamma": 1}}), ["options of policy 'gvm'", "gamma"]),
         (minimal(allocation={"policy": "gvm", "design": "sequential"}), ["no design 'sequential'", "planned"]),
         (minimal(allocation={"budget": "tokens"}), ["tokens budget: tokens = 0.0", "above 0"]),

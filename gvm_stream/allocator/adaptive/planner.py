@@ -165,7 +165,7 @@ class AdaptivePlanner(GroupPlanner):
         return structs.replace(rule, baseline=structs.replace(prior, min_coefficient=least), subsampling=second)
 
     def _time(self, stats: PromptStats) -> TimeModel | None:
-        if (given := self.policy.training_cost) == "auto":
+        if isinstance(given := self.policy.training_cost, str):
             return stats.time
         return self.time_model(Costs(generated_token=1, trained_token=given))
 

@@ -24,7 +24,7 @@ from collections.abc import Sequence
 from copy import copy
 from dataclasses import replace
 from math import ceil, sqrt
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 import numpy as np
@@ -74,16 +74,16 @@ class Adaptive(Policy, frozen=True, kw_only=True):
     share. With 0, the gradient is that of the mean reward, unless `objective` is given."""
     keep_size: bool = False
     """Keep the number of prompts and the mean group size as they are given."""
-    training_cost: float | Literal["auto"] = "auto"
-    """Time of a trained token over that of a generated one. The higher it is, the more rollouts with small gradients
-    are left out of training; with 0, none is. `auto` takes the costs that a run measures, or the `Costs` of your loop.
-    With a number, plans do not depend on the clock."""
+    training_cost: float | str = "auto"
+    """Time of a trained token over that of a generated one, from 0 to 1000. The higher it is, the more rollouts with
+    small gradients are left out of training; with 0, none is. `auto` takes the costs that a run measures, or the
+    `Costs` of your loop. With a number, plans do not depend on the clock."""
 
     def __post_init__(self) -> None:
         if not 0 <= self.curriculum <= 4:
             raise ValueError(f"curriculum = {self.curriculum} must be from 0 to 4")
-        if self.training_cost != "auto" and not 0 <= self.training_cost <= MAX_TRAINING_COST:
-            raise ValueError(f'training_cost = {self.training_cost} must be "auto" or from 0 to {MAX_TRAINING_COST}')
+        if (cost := self.training_cost) != "auto" and (isinstance(cost, str) or not 0 <= cost <= MAX_TRAINING_COST):
+            raise ValueError(f'training_cost = {cost!r:.60} must be "auto" or a number from 0 to {MAX_TRAINING_COST}')
 
     def capabilities(self) -> Capabilities:
         return replace(

@@ -449,7 +449,11 @@ def make_policy(name: str, options: dict[str, Any]) -> Policy:
     if ":" not in name and name not in POLICIES:
         known = ", ".join(sorted(POLICIES))
         raise ValueError(f'policy {name!r} is unknown; there are {known}, or your own as "module:Class"')
+    options = {key: value.item() if isinstance(value, np.generic) else value for key, value in options.items()}
     try:
         return msgspec.convert(options, POLICIES.get(name) or import_class("policy", name, Policy))
     except msgspec.ValidationError as error:
-        raise ValueError(f"options of policy {name!r}: {error}") from error
+        text, _, where = str(error).partition(" - at `$.")
+        key = where.rstrip("`")
+        given = f" for {key} = {options[key]!r:.60}" if key in options else f" for {key}" * bool(key)
+        raise ValueError(f"options of policy {name!r}: {text}{given}") from error

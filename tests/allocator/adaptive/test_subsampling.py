@@ -128,14 +128,14 @@ def test_long_prompts_get_larger_groups_because_their_training_costs_time():
 
 
 def test_a_given_training_cost_takes_the_place_of_all_others():
-    given = groups_of(with_costs(Costs(generated_token=1), options={"training_cost": 4}))
+    given = groups_of(with_costs(Costs(generated_token=1), options={"training_cost": np.float64(4)}))
     assert given == groups_of(with_costs(GPU))
     assert groups_of(with_costs(GPU, options={"training_cost": 0})) == groups_of(adaptive())
 
 
-@pytest.mark.parametrize("cost", [-1, float("nan"), float("inf"), "high"])
+@pytest.mark.parametrize("cost", [-1, float("nan"), float("inf"), "high", None, True])
 def test_a_training_cost_that_is_no_ratio_is_refused(cost):
-    with pytest.raises(ValueError, match="training_cost"):
+    with pytest.raises(ValueError, match=f"training_cost = {cost!r}"):
         adaptive(options={"training_cost": cost})
 
 
