@@ -9,7 +9,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from benchmarks.quality.long_races import curves, inside_trl, lag, noisy, real_text, trl_race, untuned
+from benchmarks.quality.long_races import curves, inside_trl, lag, noisy, real_text, savings, trl_race, untuned
+from benchmarks.quality.long_races.gpu_seconds import rates
 from benchmarks.quality.long_races.results import saving
 from benchmarks.quality.long_races.table import ratio
 from benchmarks.quality.long_races.tasks import TASKS
@@ -103,6 +104,21 @@ def test_the_manual_has_the_recorded_runs_on_free_text():
     assert recorded == [*map(str, real_text.trials() + real_text.step_trials())]
     assert f"\n\n{real_text.table(results)}\n\n" in MANUAL
     assert f"\n\n{real_text.step_table(results)}\n\n" in MANUAL
+
+
+def test_the_manual_has_the_recorded_savings_and_the_rates_of_the_described_gpu():
+    results = RACES.with_stem("savings")
+    assert [json.loads(line)["trial"] for line in results.read_text().splitlines()] == [*map(str, savings.trials())]
+    assert f"\n\n{savings.headline(results)}\n\n" in MANUAL
+    assert f"\n\n{savings.table(results)}\n\n" in MANUAL
+    method = (ROOT / "benchmarks/README.md").read_text()
+    assert all(f"{1e6 * rate:.0f} µs" in method for rate in rates().values())
+
+
+def test_checkpoints_stand_for_smaller_budgets_with_their_share_of_the_costs():
+    run = {"curve": [[25, 0.4]], "tokens": 100, "seconds": 8, "gpu_seconds": 2, "greedy": 0.5}
+    early = {"greedy": 0.4, "tokens": 25, "seconds": 2, "gpu_seconds": 0.5}
+    assert savings.with_checkpoints({1: run}) == [{1: early}, {1: run}]
 
 
 def test_the_manual_has_the_recorded_runs_inside_trl():

@@ -67,10 +67,10 @@ def sampled(state, outcome_of, prior=None):
     return groups
 
 
-def whole_run(keys, shares, wrong_verdicts, policy, batches=100):
+def whole_run(keys, shares, wrong_verdicts, policy, batches=100, seed=0):
     """Return the probability of the best answer after training a policy that cannot tell the prompts apart. The
     allocator can, since they return."""
-    state, rng, logits = started(keys), np.random.default_rng(0), np.log(policy)
+    state, rng, logits = started(keys), np.random.default_rng(seed), np.log(policy)
     right = np.repeat(range(len(shares)), np.round(400 * np.array(shares)).astype(int))
     for _ in range(batches):
         chances, answers, step = np.exp(logits) / np.exp(logits).sum(), {}, state.allocator.committed_steps
@@ -97,7 +97,8 @@ def test_a_whole_run_of_adaptive_ends_at_the_best_answer(task):
 
 def test_the_root_of_the_pass_rate_keeps_a_close_second_guess():
     best = 0.6**2 / (0.6**2 + 0.4**2)  # maximises 0.6 sqrt(p) + 0.4 sqrt(1 - p)
-    assert whole_run({"run.recipe": "recommended-5"}, *GUESSES["a guess between two"]) == pytest.approx(best, abs=0.08)
+    ends = [whole_run({"run.recipe": "recommended-5"}, *GUESSES["a guess between two"], seed=seed) for seed in range(4)]
+    assert np.mean(ends) == pytest.approx(best, abs=0.08)  # a single run has a standard deviation of 0.05
 
 
 def test_halved_failures_stop_short_of_the_best_guess():

@@ -83,6 +83,7 @@ def report_of(sampling, uniform, between, *, chosen=False, measure_every=10):
         "allocation": {"variance": msgspec.to_builtins(pooled(0.5, 0.45, found, chosen=chosen))},
         "config": {"allocation": {"rollouts_per_prompt": 2}, "learner": {"measure_every": measure_every}},
         "history": {"steps": [{"step": 0, "stats": {}, "census": census}]},
+        "tokens": {},
     }
 
 

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from benchmarks.quality.long_races.results import Runs, interval, lead, mean, read
-from benchmarks.quality.long_races.table import markdown
+from benchmarks.quality.long_races.table import GPU, markdown, on_gpu
 from benchmarks.quality.long_races.trial import SEEDS, Trial
 
 RULE = ' allocation="adaptive"'
@@ -57,7 +57,7 @@ class Results:
 
     def table(self) -> str:
         def row(task: str, name: str, runs: Runs, baseline: Runs) -> list[str]:
-            costs = f"{mean(runs, 'tokens') / 1000:.0f}", f"{mean(runs, 'seconds'):.0f}"
+            costs = f"{mean(runs, 'tokens') / 1000:.0f}", f"{mean(runs, 'seconds'):.0f}", on_gpu(runs)
             share = f"{100 * own:.1f} %" if (own := mean(runs, "allocator_share")) else ""
             greedy = interval([run["greedy"] for run in runs.values()])
             return [task, name, str(len(runs)), *costs, share, greedy, "" if runs is baseline else lead(runs, baseline)]
@@ -67,8 +67,8 @@ class Results:
             rate = self.best_rate(tuned) or ""
             found = [self._arms.get((task, "proof", n, arm(rate, keys))) for task, n, keys in arms.values()]
             rows += [row(arms["TRL"][0], name, runs, found[0]) for name, runs in zip(arms, found, strict=True) if runs]
-        header = "Task", "Arm", "Seeds", "Thousand tokens", "CPU seconds", "Allocator's time", "Greedy", "Lead over TRL"
-        return markdown(header, rows)
+        costs = "Thousand tokens", "CPU seconds", GPU, "Allocator's time"
+        return markdown(("Task", "Arm", "Seeds", *costs, "Greedy", "Lead over TRL"), rows)
 
 
 def main() -> None:

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from benchmarks.quality.long_races.results import Arms, Runs, interval, lead, mean, read
-from benchmarks.quality.long_races.table import markdown
+from benchmarks.quality.long_races.table import GPU, markdown, on_gpu
 from benchmarks.quality.long_races.trial import GRPO, SEEDS, UNTUNED, Trial
 from benchmarks.speed.long_responses.schedules import QWEN3_8B
 from benchmarks.speed.long_responses.simulation import PROMPTS
@@ -88,9 +88,16 @@ def table(results: Path) -> str:
         greedy = interval([run["greedy"] for run in runs.values()])
         figures = (f"{mean(runs, key):{form}}" for key, form in (("mean_lag", ".1f"), ("seconds", ".0f")))
         baseline = arm.baseline.runs(found) if arm.baseline else {}
-        return [arm.name, str(len(runs)), *figures, greedy, lead(runs, baseline) if runs.keys() & baseline else ""]
+        return [
+            arm.name,
+            str(len(runs)),
+            *figures,
+            on_gpu(runs),
+            greedy,
+            lead(runs, baseline) if runs.keys() & baseline else "",
+        ]
 
-    header = "Arm", "Seeds", "Mean lag", "CPU seconds", "Greedy", "Lead over the row above"
+    header = "Arm", "Seeds", "Mean lag", "CPU seconds", GPU, "Greedy", "Lead over the row above"
     return markdown(header, (row(arm, runs) for arm in arms() if (runs := arm.runs(found))))
 
 

@@ -13,7 +13,7 @@ from statistics import fmean
 
 from benchmarks.quality.long_races.instructions import HARD
 from benchmarks.quality.long_races.results import Runs, interval, lead, mean, read
-from benchmarks.quality.long_races.table import markdown
+from benchmarks.quality.long_races.table import GPU, markdown, on_gpu
 from benchmarks.quality.long_races.trial import GRPO, SEEDS, UNTUNED, Trial
 from benchmarks.quality.long_races.untuned import UNIFORM
 
@@ -69,13 +69,13 @@ def table(results: Path) -> str:
         for task, (tokens, _, arms) in RACES.items():
             start = read(results)[task, "proof", 0, "start"]
             found = {name: read(results)[task, "proof", tokens, arm] for name, arm in arms.items()}
-            yield [task, "start", "", "", "", *scores(task, start)]
+            yield [task, "start", "", "", "", "", *scores(task, start)]
             for name, runs in found.items():
-                costs = f"{mean(runs, 'batches'):.0f}", f"{mean(runs, 'seconds'):.0f}"
+                costs = f"{mean(runs, 'batches'):.0f}", f"{mean(runs, 'seconds'):.0f}", on_gpu(runs)
                 yield [task, name, str(len(runs)), *costs, *scores(task, runs)]
-            yield [task, "lead of the default", "", "", "", *scores(task, *reversed(found.values()))]
+            yield [task, "lead of the default", "", "", "", "", *scores(task, *reversed(found.values()))]
 
-    return markdown(("Task", "Arm", "Seeds", "Batches", "CPU seconds", "Greedy", "Greedy, hard kinds"), rows())
+    return markdown(("Task", "Arm", "Seeds", "Batches", "CPU seconds", GPU, "Greedy", "Greedy, hard kinds"), rows())
 
 
 def step_table(results: Path) -> str:

@@ -14,11 +14,11 @@ from typing import NamedTuple
 from benchmarks.quality.long_races import lag
 from benchmarks.quality.long_races.gpu_seconds import rates
 from benchmarks.quality.long_races.results import Arms, Runs, interval, lead, mean, read, saving
-from benchmarks.quality.long_races.table import markdown, ratio
+from benchmarks.quality.long_races.table import GPU, markdown, on_gpu, ratio
 from benchmarks.quality.long_races.trial import GRPO, UNTUNED, Trial
 
 SEEDS = range(211, 214)
-COSTS = {"tokens": "Tokens", "seconds": "CPU time", "gpu_seconds": "GPU time, calculated"}
+COSTS = {"tokens": "Tokens", "seconds": "CPU time", "gpu_seconds": "Calculated GPU time"}
 CURVE = "learner.checkpoint_every=11 learner.keep_checkpoints=0"
 """Keys with which the runner evaluates a run on its way. They stand in for smaller budgets where runs are long."""
 
@@ -76,7 +76,7 @@ def headline(results: Path) -> str:
                 points = [point for runs in budgets for point in with_checkpoints(runs)]
                 yield [race.task, name, *(ratio(saving(start, points, grpo, cost)) for cost in COSTS)]
 
-    return markdown(("Task", "Arm", *COSTS.values()), rows(read(results)))
+    return markdown(("Task", "Arm", *(f"{name}, GRPO ÷ ours" for name in COSTS.values())), rows(read(results)))
 
 
 def table(results: Path) -> str:
@@ -85,12 +85,12 @@ def table(results: Path) -> str:
             (grpo,) = (arms := race.runs(found))["grpo"]
             for name, runs in ((name, runs) for name, budgets in arms.items() for runs in budgets):
                 counts = (mean(runs, key) / 1000 for key in ("tokens", "trained_tokens"))
-                costs = (f"{cost:.0f}" for cost in (*counts, mean(runs, "seconds"), mean(runs, "gpu_seconds")))
+                costs = (f"{cost:.0f}" for cost in (*counts, mean(runs, "seconds")))
                 greedy = interval([run["greedy"] for run in runs.values()])
-                yield [race.task, name, str(len(runs)), *costs, greedy, "" if runs is grpo else lead(runs, grpo)]
+                yield [race.task, name, *costs, on_gpu(runs), greedy, "" if runs is grpo else lead(runs, grpo)]
 
-    costs = "Thousand tokens generated", "and trained", "CPU seconds", "GPU seconds, calculated"
-    return markdown(("Task", "Arm", "Seeds", *costs, "Greedy", "Lead over GRPO"), rows(read(results)))
+    costs = "Thousand generated tokens", "Thousand trained tokens", "CPU seconds", GPU
+    return markdown(("Task", "Arm", *costs, "Greedy", "Lead over GRPO"), rows(read(results)))
 
 
 def main() -> None:

@@ -11,11 +11,19 @@ from pathlib import Path
 
 from benchmarks.quality.long_races.results import Runs, Saving, interval, mean, read
 
-ENDS = "Seeds", "Thousand tokens", "CPU seconds", "Greedy", "Sampled", "pass@8"
+GPU = "GPU seconds, calculated"
+ENDS = "Seeds", "Thousand tokens", "CPU seconds", GPU, "Greedy", "Sampled", "pass@8"
 
 
 def markdown(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    return "\n".join(f"| {' | '.join(row)} |" for row in (header, ["---"] * len(header), *rows))
+    """Return a table without its empty columns."""
+    columns = [(name, "---", *cells) for name, *cells in zip(header, *rows, strict=True) if any(cells) or not cells]
+    return "\n".join(f"| {' | '.join(row)} |" for row in zip(*columns, strict=True))
+
+
+def on_gpu(runs: Runs) -> str:
+    """Return the mean of the calculated GPU seconds; empty unless all runs have counted their tokens."""
+    return f"{mean(runs, 'gpu_seconds'):.1f}" * all("gpu_seconds" in run for run in runs.values())
 
 
 def ends(runs: Runs) -> list[str]:
@@ -23,7 +31,7 @@ def ends(runs: Runs) -> list[str]:
         f"{cost:.{int(cost < 10)}f}" if cost else "" for cost in (mean(runs, "tokens") / 1000, mean(runs, "seconds"))
     )
     greedy = interval([run["greedy"] for run in runs.values()])
-    return [str(len(runs)), *costs, greedy, *(f"{mean(runs, key):.2f}" for key in ("sampled", "pass"))]
+    return [str(len(runs)), *costs, on_gpu(runs), greedy, *(f"{mean(runs, key):.2f}" for key in ("sampled", "pass"))]
 
 
 def ratio(found: Saving) -> str:
