@@ -139,10 +139,10 @@ def summary_rows(report: RunReport) -> Iterator[tuple[str, str]]:
     elif (share := report.get("zero_signal_share")) is not None:
         yield "no signal", f"in {share:.0%} of the groups, every advantage was 0"
     if left_out := (tokens := report["tokens"]).get("left_out"):
-        counts = tokens["trained"], left_out, tokens["zero_signal"]
+        spent = tokens["trained"], left_out, tokens["zero_signal"]
         yield (
             "subsampling",
-            "trained on {:,} tokens; left out {:,} with small gradients, and {:,} with none".format(*counts),
+            "trained on {:,} tokens; left out {:,} with small gradients, and {:,} with none".format(*spent),
         )
     if replayed := fmean(row["stats"].get("replay_share", 0) for row in report["history"]["steps"]):
         yield "replay", f"stored successes had {replayed:.0%} of the positive advantages"
