@@ -5,6 +5,7 @@ import pytest
 
 from gvm_stream.allocator.account import TokenAccount
 from gvm_stream.broker.evaluation import EvalRound
+from gvm_stream.broker.history.problems import diagnose, diagnose_evaluation
 from gvm_stream.broker.history.record import Record
 from gvm_stream.config import EvalSection
 from gvm_stream.diagnosis import DIVERGED, MIN_RESPONSES, REWARD_FAILED, SEVERAL, diagnosis, evaluation_diagnosis
@@ -123,11 +124,11 @@ def test_it_is_new_once_and_goes_with_the_fault():
     record, new = Record(), []
     for stats in [CUT] * 5 + [HEALTHY] + [CUT] * 5:
         record.steps.append(msgspec.structs.replace(step_row(0), stats=stats))
-        new.append(bool(record.diagnose(512)))
+        new.append(bool(diagnose(record, 512)))
     assert [i for i, said in enumerate(new) if said] == [SEVERAL - 1]
     assert record.diagnosis
     record.steps.append(msgspec.structs.replace(step_row(0), stats=HEALTHY))
-    assert not record.diagnose(512)
+    assert not diagnose(record, 512)
     assert record.diagnosis == report(record)["diagnosis"] == ""
 
 
@@ -158,12 +159,12 @@ def evaluation(reward, *, cut=0, n=MIN_RESPONSES, step=0) -> EvalRound:
 )
 def test_the_first_evaluation_shows_a_fault_before_any_training(result, words):
     record = Record()
-    assert words in record.diagnose_evaluation(result, 80)
+    assert words in diagnose_evaluation(record, result, 80)
     record.steps.append(step_row(0))
-    assert not record.diagnose(80)
+    assert not diagnose(record, 80)
     assert words in record.diagnosis  # until there are several batches to judge by
     record.steps += [step_row(1), step_row(2)]
-    assert not record.diagnose(80)
+    assert not diagnose(record, 80)
     assert record.diagnosis == ""
 
 
@@ -171,15 +172,15 @@ def test_few_or_mixed_responses_and_later_evaluations_show_none():
     assert evaluation_diagnosis([0.0] * (MIN_RESPONSES - 1), 0.0, 0, 80) == ""
     for rewards in ([0.0, 1.0], [0.6, 0.9]):
         assert evaluation_diagnosis(rewards * MIN_RESPONSES, sum(r >= 0.5 for r in rewards) / 2, 0, 80) == ""
-    assert not Record().diagnose_evaluation(evaluation(0.0, step=10), 80)
+    assert not diagnose_evaluation(Record(), evaluation(0.0, step=10), 80)
 
 
 @pytest.mark.parametrize(("last", "said"), [(WRONG, DIVERGED), (HEALTHY, REWARD_FAILED)])
 def test_a_collapse_of_the_held_out_accuracy_is_a_divergence_if_the_policy_has_moved(last, said):
     record = Record(steps=[msgspec.structs.replace(step_row(0), stats=stats) for stats in (HEALTHY, last)])
     record.evaluated(EvalRound(0, 0, 64, 0, [], rewards=[0.0, 1.0] * 32), 1.0, TokenAccount())
-    assert not record.diagnose_evaluation(EvalRound(2, 2, 64, 0, [], rewards=[0.0, 0.0, 0.0, 1.0] * 16), 80)
-    assert record.diagnose_evaluation(evaluation(0.0, n=64, step=2), 80) == said
+    assert not diagnose_evaluation(record, EvalRound(2, 2, 64, 0, [], rewards=[0.0, 0.0, 0.0, 1.0] * 16), 80)
+    assert diagnose_evaluation(record, evaluation(0.0, n=64, step=2), 80) == said
 
 
 def test_the_log_and_the_status_of_a_run_name_a_fault_of_the_first_evaluation(caplog):

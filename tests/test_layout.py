@@ -19,7 +19,7 @@ DOWNWARDS = (
     "display",
     "producers learner broker",
     "diagnosis fingerprints sizing compat.replay compat.first_rule compat.second_rule compat.peak_rate",
-    "weights",
+    "weights heldout_scores",
     "wire",
     "metrics",
     "data",

@@ -22,4 +22,4 @@ if __name__ == "__main__":
     rows = [{"prompt": one.text, "answer": one.answer.rpartition("####")[2].strip()} for one in prompts]
     pyarrow.parquet.write_table(pyarrow.Table.from_pylist(rows), data := folder.with_suffix(".parquet"))
     result = gvm_stream.train(config.model.path, data, reward="math", steps=12, output_dir=folder)
-    print(result.accuracy_before, result.accuracy_after, result.model_path)
+    print(result.greedy_accuracy_before, result.greedy_accuracy_after, result.model_path)

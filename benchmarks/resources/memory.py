@@ -36,10 +36,11 @@ from transformers import Qwen2Config  # noqa: E402
 from benchmarks.gpu.learner import SIZES  # noqa: E402
 from gvm_stream.config import Config  # noqa: E402
 from gvm_stream.config.file import load_config  # noqa: E402
-from gvm_stream.learner import distributed, forward_backward, model, publisher, trainer  # noqa: E402
+from gvm_stream.learner import distributed, forward_backward, model, publisher, trainer, update_kl  # noqa: E402
 from gvm_stream.learner.optimizers import adamw_8bit  # noqa: E402
 from gvm_stream.learner.optimizers.filter import GradientFilter  # noqa: E402
 from gvm_stream.learner.passes import PassPlanner  # noqa: E402
+from gvm_stream.learner.probe_responses import MAX_PROMPTS, MAX_TOKENS  # noqa: E402
 from gvm_stream.learner.ranks import Ranks  # noqa: E402
 from gvm_stream.learner.step_metrics import StepMetrics  # noqa: E402
 from gvm_stream.learner.tree_costs import TreeCosts  # noqa: E402
@@ -48,7 +49,7 @@ from gvm_stream.models.loading import load_skeleton  # noqa: E402
 from gvm_stream.models.quantized_layers import compute_in, is_quantized, quantizable_layers  # noqa: E402
 from gvm_stream.models.tree_attention import BLOCK  # noqa: E402
 from gvm_stream.sample import Sample  # noqa: E402
-from gvm_stream.sizing.memory_needs import learner_memory, shape_of  # noqa: E402
+from gvm_stream.sizing.memory_needs import learner_memory, measures_in_float32, shape_of  # noqa: E402
 from gvm_stream.weights.canary import LENGTH, canary_logprobs  # noqa: E402
 from gvm_stream.wire.messages import Canary  # noqa: E402
 
@@ -191,6 +192,7 @@ def faked(ranks: int) -> Iterator[None]:
             (publisher, "canary_of", canary),
             (publisher, "rounding_of", lambda *_, **__: 1.0),
             (publisher, "fast_products", lambda *_: ExitStack()),
+            (update_kl, "fast_products", lambda *_: ExitStack()),
             (MemTracker, "_pre_fw_hook", lambda *_: None),
             (MemTracker, "_post_fw_hook", lambda *_: None),
             (MemTracker, "_pre_bw_hook", lambda *_: None),
@@ -198,6 +200,7 @@ def faked(ranks: int) -> Iterator[None]:
         ):
             stack.enter_context(patch.object(target, name, value))
         stack.enter_context(patch("transformers.masking_utils.find_packed_sequence_indices", lambda ids: None))
+        stack.enter_context(patch.object(update_kl, "float", lambda entropy: 0.0, create=True))
         stack.enter_context(FakeTensorMode(allow_non_fake_inputs=True))
         yield
 
@@ -214,12 +217,11 @@ def full_passes(config: Config, count: int, *, tree: bool) -> list[Sample]:
 
 
 def tracked(config: Config, size: int, *, tree: bool = False) -> dict[str, int]:
-    """Return the peaks of two full passes with their step, and of publishing."""
+    """Return the peaks of two full passes with their step and its measurement, and of publishing."""
     ranks, rows = OneOfMany(0, size), full_passes(config, 2 * size, tree=tree)
+    probe = [Sample.of(row.prompt_ids, row.response_ids[:MAX_TOKENS]) for row in rows[:MAX_PROMPTS]]
     with faked(size), patch.dict(BLOCK, cpu=BLOCK["cuda"]):
-        net = model.load_and_shard(
-            config.model.source, config, ranks, gradient_checkpointing=config.learner.gradient_checkpointing
-        )
+        net = model.load_and_shard(config.model.source, config, ranks)
         training = trainer.Trainer(config, net, ranks)
         passes = training._gradient
         if tree:
@@ -239,6 +241,8 @@ def tracked(config: Config, size: int, *, tree: bool = False) -> dict[str, int]:
         def step() -> None:
             (packed,) = passes.prepare([[forward_backward.Part(rows, 1.0, 0, False)]], lambda: None)
             passes.accumulate(packed, None, GradientFilter(None), 0, lambda: None)
+            if measures_in_float32(config):
+                update_kl.UpdateKl(config, net, ranks, passes.pack_rows(probe), lambda: None)
             training._optimizers.step(1.0)
             training._optimizers.zero_grad()
 

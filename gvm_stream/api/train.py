@@ -42,6 +42,7 @@ from gvm_stream.display.report.sharpening import deciding_changes
 from gvm_stream.errors import ConfigError, DataError, GvmStreamError
 from gvm_stream.files import checkpoint_folders
 from gvm_stream.fingerprints.run import FINGERPRINTS
+from gvm_stream.heldout_scores import heldout_changes, measure_of, only_sampled_rose
 from gvm_stream.processes.attempts import note_releases
 from gvm_stream.runner.fork_server import server_for
 from gvm_stream.runner.gpus.placement import openmp_for
@@ -49,7 +50,6 @@ from gvm_stream.runner.named_checkpoint import require_continuation
 from gvm_stream.runner.run import already_done, check_run, free_folder, supervise
 from gvm_stream.sizing.memory_needs import shape_of
 from gvm_stream.verify.reward_function import forget_functions
-from gvm_stream.wire.measure import heldout_changes, measure_of, only_sampled_rose
 from gvm_stream.wire.report import HeldoutChange, rows_by_reason
 from gvm_stream.wording import PYTHON_CALL
 
@@ -67,7 +67,7 @@ class TrainResult:
     Example:
         ```python
         result = gvm_stream.train(model, data)
-        print(result.accuracy_before, result.accuracy_after)
+        print(result.greedy_accuracy_before, result.greedy_accuracy_after)
         print(result.run_dir / "report.html")
         ```
 
@@ -76,15 +76,16 @@ class TrainResult:
         model_path: The last checkpoint, which transformers loads, or peft if it is an adapter. It has the float32
             master weights: load it in the run's `model.dtype`, or use `save_model`.
         best_model_path: The trained model with the highest held-out accuracy, or reward where nothing is a success.
-            Without held-out prompts, it is the last. If even this one is worse than the first model, see `harm`.
-        accuracy_before: The held-out accuracy before training, from 0 to 1, or None without a valid evaluation.
+            Its lead may be chance: prefer `model_path` unless the summary names a best model. Without held-out prompts,
+            it is the last. If even this one is worse than the first model, see `harm`.
+        accuracy_before: The sampled held-out accuracy before training, from 0 to 1, or None without a valid evaluation.
         accuracy_after: The same after training.
         report: The content of report.json.
         left_out: The number of rows that were left out or changed, by reason. `report["left_out"]` has the details.
         reward_before: The mean held-out reward before training, or None without a valid evaluation.
         reward_after: The same after training.
-        greedy_accuracy_before: The held-out accuracy before training with greedy decoding. It is None if
-            `eval.temperature` was set.
+        greedy_accuracy_before: The held-out accuracy before training with greedy decoding, by which the summary judges
+            the run. It is None if `eval.temperature` was set, or if the model thinks.
         greedy_accuracy_after: The same after training.
         changes: The change of `accuracy`, `reward`, `greedy_accuracy` and `greedy_reward`, paired by prompt: its
             `mean`, and the `low` and `high` end of its 95 % interval.
@@ -175,7 +176,7 @@ def train(
 
         rows = [{"prompt": f"What is {a} + {b}?", "answer": str(a + b)} for a in range(30) for b in range(30)]
         result = gvm_stream.train("HuggingFaceTB/SmolLM2-135M-Instruct", rows, correct, steps=10, max_tokens=96)
-        print(result.accuracy_before, result.accuracy_after)
+        print(result.greedy_accuracy_before, result.greedy_accuracy_after)
         result.save_model("my-model")
         ```
 

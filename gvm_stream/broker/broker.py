@@ -20,6 +20,7 @@ from gvm_stream.broker import status
 from gvm_stream.broker.context import BrokerContext
 from gvm_stream.broker.dispatcher import Dispatcher
 from gvm_stream.broker.ending import Ending
+from gvm_stream.broker.history.problems import hopeless
 from gvm_stream.broker.history.record import SUPERSEDED
 from gvm_stream.broker.learner_side import LearnerSide
 from gvm_stream.broker.peers import Peer
@@ -141,7 +142,7 @@ class Broker:
         if idle_s > self.config.stream.progress_s:
             self.fail(self._stalls.failure(self.waits(now)), now)
         self.alive = self._stalls.heartbeat(idle_s, lambda: self.waits(now))
-        if problem := context.crash_loops.problem(now) or context.state.record.hopeless():
+        if problem := context.crash_loops.problem(now) or hopeless(context.state.record):
             self.fail(problem, now)
         self.dispatcher.tally.show(context.metrics)
         status.export(self, context.metrics, now, elapsed)

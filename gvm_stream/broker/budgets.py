@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from gvm_stream.config import BUDGETS, RunSection
-from gvm_stream.wire.measure import success_guessed, target_score, valid_evaluations
+from gvm_stream.heldout_scores import success_guessed, target_score, valid_evaluations
 
 ALL_DONE = "all batches are done"
 """Why a run has ended after `run.steps`."""
@@ -20,7 +20,7 @@ class Spent(NamedTuple):
     seconds: float
     epochs: float
     accuracy: float
-    """Highest held-out score so far, as `wire.measure.target_score` gives it."""
+    """Highest held-out score so far, as `heldout_scores.target_score` gives it."""
     judge_calls: int = 0
     judge_tokens: int = 0
 

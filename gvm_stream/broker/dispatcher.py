@@ -45,6 +45,7 @@ from gvm_stream.broker.peers import Lease, Peer
 from gvm_stream.broker.plans import recording
 from gvm_stream.broker.recovery import initial_state, recover
 from gvm_stream.broker.rollout_log import RolloutReservoir
+from gvm_stream.broker.run_length import estimate_length, spent_with
 from gvm_stream.broker.run_state import Effects
 from gvm_stream.broker.skipped_batches import LEARNED, skipped_problem
 from gvm_stream.broker.spool import Changes, Saved
@@ -275,7 +276,7 @@ class Dispatcher:
         """Estimate once a batch when the budgets will end the run, for schedules, policies and reward functions."""
         state = self.state
         if self._has_budget and not (state.length and state.length.committed == state.allocator.committed_steps):
-            self._apply(state.estimate_length(seconds))
+            self._apply(estimate_length(state, seconds))
 
     def stuck(self) -> str:
         """Return why the run has failed if the last batches have hardly any verdicts, or if `learner.max_skipped` in a
@@ -290,7 +291,7 @@ class Dispatcher:
         nothing is left to learn."""
         state, self._discarded_step = self.state, None
         if not state.last:
-            reason = state.spent_with(batch.step, seconds).reached(self._config.run) if self._has_budget else ""
+            reason = spent_with(state, batch.step, seconds).reached(self._config.run) if self._has_budget else ""
             if self._skipped >= self._config.learner.max_skipped:
                 reason = reason or LEARNED.format(self._skipped)
             if reason:

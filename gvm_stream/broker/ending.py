@@ -6,6 +6,7 @@ import logging
 
 from gvm_stream.broker.budgets import ALL_DONE
 from gvm_stream.broker.context import BrokerContext
+from gvm_stream.broker.history.problems import hopeless
 from gvm_stream.metrics.health import PATIENCE_S
 from gvm_stream.wire import messages as m
 
@@ -47,7 +48,7 @@ class Ending:
     def finish(self, now: float) -> None:
         """End a run that has nothing left to do."""
         state = self._context.state  # a restart near the end leaves too few responses to go by
-        if not state.record.valid and (problem := state.record.hopeless(min_judged=1)):
+        if not state.record.valid and (problem := hopeless(state.record, min_judged=1)):
             self.fail(problem, now)
         else:
             self._begin(state.last.reason if state.last else ALL_DONE, now, final=True)

@@ -17,9 +17,9 @@ from gvm_stream.allocator.ledger import Ledger, Reception, has_attempts_left
 from gvm_stream.allocator.statistics.reward_scale import RewardFloor
 from gvm_stream.allocator.types import Cancelled, Disposition, Expired, Failed, Outcome, PromptId, Scored, WorkItem
 from gvm_stream.data.prompts import set_of
+from gvm_stream.heldout_scores import is_complete
 from gvm_stream.reward_signal import SUCCESS_REWARD, GroupRewards
 from gvm_stream.verify.reward.history import PartMeans
-from gvm_stream.wire.measure import is_complete
 
 SAMPLED, GREEDY = -1, -2
 """The values of `WorkItem.group` in evaluations."""

@@ -6,6 +6,7 @@ from collections import deque
 
 from gvm_stream.broker.context import BrokerContext
 from gvm_stream.broker.ending import Ending
+from gvm_stream.broker.evaluation_schedule import waits_for_evaluation
 from gvm_stream.broker.peers import Peer
 from gvm_stream.broker.producer_side import ProducerSide
 from gvm_stream.wire import messages as m
@@ -59,7 +60,7 @@ class LearnerSide:
         state, learners = self._state, self._context.peers.of("learner")
         # The result of the previous batch may still be on its way, or lost. The learner repeats it while it waits.
         step = state.allocator.committed_steps
-        if not learners or self.wanted != step or step == state.steps or state.waits_for_evaluation:
+        if not learners or self.wanted != step or step == state.steps or waits_for_evaluation(state):
             return
         if (batch := self._dispatcher.batch(step)) is None:
             return
@@ -67,7 +68,7 @@ class LearnerSide:
             self._ending.fail(problem, now)
             return
         batch = self._dispatcher.hand_out(batch, self._context.seconds(now))
-        if not state.waits_for_evaluation:  # it may have become the last
+        if not waits_for_evaluation(state):  # it may have become the last
             self.wanted = None
             self._context.send(learners[0].identity, batch)
 

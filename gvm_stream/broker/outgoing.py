@@ -16,6 +16,7 @@ from gvm_stream.allocator.types import (
     WorkItem,
 )
 from gvm_stream.broker.evaluation import GREEDY
+from gvm_stream.broker.run_length import epochs_before, scored_at
 from gvm_stream.broker.run_state import RunState
 from gvm_stream.config import Config
 from gvm_stream.data.prompts import Prompt, PromptSet
@@ -41,7 +42,7 @@ class OutgoingMessages:
         prompt = self._prompts[item.prompt]
         training = not is_evaluation(item.rollout_id)
         prepared = self._state.methods.prompts and training
-        step, epoch = (item.step, self._state.epochs_before(item.step)) if training else self._state.scored_at
+        step, epoch = (item.step, epochs_before(self._state, item.step)) if training else scored_at(self._state)
         return m.WorkOrder(
             work=item.rollout_id,
             attempt=item.attempt,

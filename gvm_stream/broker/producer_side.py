@@ -8,6 +8,7 @@ from collections.abc import Iterable, Sequence
 from gvm_stream.allocator.types import Scored
 from gvm_stream.broker.context import BrokerContext
 from gvm_stream.broker.ending import Ending
+from gvm_stream.broker.evaluation_schedule import pinned_version
 from gvm_stream.broker.peers import Lease, Peer
 from gvm_stream.processes.logs import set_version
 from gvm_stream.wire import messages as m
@@ -88,7 +89,7 @@ class ProducerSide:
     # --- weights and work ---
 
     def announce_weights(self, newest: m.Published) -> None:
-        evaluated = self._state.pinned_version
+        evaluated = pinned_version(self._state)
         weights = next((one for one in newest.pinned if one.version == evaluated), newest.weights)
         if weights != self.weights:
             self.weights = weights

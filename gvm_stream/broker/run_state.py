@@ -28,18 +28,25 @@ from gvm_stream.allocator.types import (
     Scored,
     WorkItem,
 )
-from gvm_stream.broker.budgets import Spent
 from gvm_stream.broker.comparability import evaluation_settings
 from gvm_stream.broker.costs.meter import MeasuredCosts
 from gvm_stream.broker.evaluation import Evaluation
+from gvm_stream.broker.evaluation_schedule import (
+    abandon_evaluations,
+    change_measure,
+    evaluate_if_due,
+    outdates_evaluation,
+)
 from gvm_stream.broker.first_prior import samples_alike, take_prior
 from gvm_stream.broker.history.categories import CategoryShares
 from gvm_stream.broker.history.entropy import ADVICE, MEANING
 from gvm_stream.broker.history.flaky import FlakyPrompts
 from gvm_stream.broker.history.harm import harm
-from gvm_stream.broker.history.record import EvalRow, Record
+from gvm_stream.broker.history.problems import diagnose, diagnose_evaluation, reward_problem
+from gvm_stream.broker.history.record import Record
 from gvm_stream.broker.history.rejected import RejectedAnswers
 from gvm_stream.broker.history.rewards import watch_reward, watch_verdict
+from gvm_stream.broker.history.rows import EvalRow
 from gvm_stream.broker.history.stops import LastStops
 from gvm_stream.broker.journal import (
     Asked,
@@ -61,9 +68,9 @@ from gvm_stream.broker.journal import (
     WeightsPublished,
 )
 from gvm_stream.broker.plans import replaying
-from gvm_stream.checks.groups import MIN_GROUP
+from gvm_stream.broker.run_length import spent
 from gvm_stream.compat import replay
-from gvm_stream.config import Config, step_budget
+from gvm_stream.config import Config
 from gvm_stream.config.allocator_settings import allocator_settings
 from gvm_stream.data.mixing import add_training_sets
 from gvm_stream.data.prompts import PromptSet
@@ -105,7 +112,7 @@ class RunState:
         prompts: PromptSet | None = None,
     ) -> None:
         """`prompt_tokens` gives the length of each training prompt in tokens, and `prompts` their labels."""
-        self._config, self._prompts = config, prompts
+        self.config, self._prompts = config, prompts
         self.methods = load_methods(config, "shared")
         settings = allocator_settings(config.allocation, max_tokens=self.methods.max_cost, steps=config.run.steps)
         ranks_last = config.verifier.overlong.mode != "score"
@@ -148,7 +155,7 @@ class RunState:
         """Number of committed batches that the spool has lost in the course of the run."""
         self.newest_version = -1
         """Highest policy version that the learner has published or named in a result; -1 if there is none."""
-        self._published: WeightsPublished | None = None
+        self.published: WeightsPublished | None = None
         self.reward_code = ""
         """Checksum of the user's rewards and tools; empty if it is not known."""
 
@@ -195,11 +202,11 @@ class RunState:
                 self._set_comparing(entry.comparing)
                 self.record.rewards.compared_late = self.record.judged > 0
                 if self._rules.groups_change_measure and self.record.rewards.compared_late:
-                    self._change_measure()
+                    change_measure(self)
             case RewardCodeRead():
                 if self.reward_code:
                     self.allocator.planner.reward_floor = RewardFloor()
-                    self._change_measure()
+                    change_measure(self)
                 self.reward_code = entry.checksum
             case Restarted():
                 self.record.restarted()
@@ -251,12 +258,12 @@ class RunState:
             self.allocator.start(entry.version)
         if not self.started:
             self.started = True
-            self._evaluate_if_due(entry.step, entry.version)
-        elif entry.checksum and self._outdates_evaluation(entry):
-            self._abandon_evaluations()
+            evaluate_if_due(self, entry.step, entry.version)
+        elif entry.checksum and outdates_evaluation(self, entry):
+            abandon_evaluations(self)
             if entry.step == self.allocator.committed_steps:
-                self._evaluate_if_due(entry.step, entry.version)
-        self._published = entry
+                evaluate_if_due(self, entry.step, entry.version)
+        self.published = entry
 
     def apply_trained(self, entry: Trained, *, again: bool = False) -> None:
         """Commit a batch. Raise ValueError if the dispositions do not fit the batch; then only squared norms have
@@ -285,23 +292,23 @@ class RunState:
         if collapse is not None and not again:
             fall = f"from {collapse.first:.2g} to {collapse.last:.2g} nats per token"
             log.warning("the policy's entropy has collapsed, %s. %s %s", fall, MEANING, ADVICE)
-        config = self._config
-        problem = self.record.diagnose(
-            config.sampling.max_tokens, self.record.reward_problem(config), config.verifier.overlong.mode
+        config = self.config
+        problem = diagnose(
+            self.record, config.sampling.max_tokens, reward_problem(self.record, config), config.verifier.overlong.mode
         )
         if problem and not again:
             log.warning("likely wrong: %s", problem)
         warned = self.record.steps[-2].stats.lr_warning if len(self.record.steps) > 1 else ""
         if done.stats.lr_warning not in ("", warned) and not again:
             log.warning("%s", done.stats.lr_warning)
-        self._evaluate_if_due(allocator.committed_steps, done.version)
+        evaluate_if_due(self, allocator.committed_steps, done.version)
 
     # --- queries ---
 
     @property
     def steps(self) -> int:
         """Number of batches after which the run ends, as far as it is known."""
-        return min(self._config.run.steps, self.last.steps) if self.last else self._config.run.steps
+        return min(self.config.run.steps, self.last.steps) if self.last else self.config.run.steps
 
     @property
     def harm(self) -> str:
@@ -312,68 +319,6 @@ class RunState:
     def expected_steps(self) -> int:
         """Number of batches of the run, which is an estimate while a budget is not used up."""
         return self.length.steps if self.length and not self.last else self.steps
-
-    @property
-    def scored_at(self) -> tuple[int, float]:
-        """Step and epoch that rewards are told in evaluations (`Record.scored_at`)."""
-        if self.record.scored_at:
-            return self.record.scored_at
-        steps = max(1, min(self.steps, self.estimate_length(self.seconds).steps))
-        return steps, steps * self._config.allocation.prompts_per_step / max(1, len(self.allocator.prompts.ids))
-
-    @property
-    def pinned_version(self) -> int | None:
-        """Version of the running evaluation if its weights stay available while training continues."""
-        current = self.evaluation.current
-        return current.version if current and self._is_pinned(self._published) else None
-
-    @property
-    def waits_for_evaluation(self) -> bool:
-        """True if the learner gets no batch until the running evaluation has ended: because its weights are not pinned,
-        because its score may end the run, or because the next evaluation would follow that batch."""
-        if not self.evaluation.current:
-            return False
-        after, every = self.allocator.committed_steps + 1, self._config.eval.every_steps
-        due = after >= self.steps or (every > 0 and after % every == 0)
-        return self.pinned_version is None or bool(self._config.run.target_accuracy) or due
-
-    def estimate_length(self, seconds: float) -> LengthEstimated:
-        """Return when the budgets will end the run. Until a batch is done, the guess errs towards a long run, so
-        that no schedule decays early: a batch takes a second, and a response an eighth of `max_tokens`."""
-        config, allocator, rows = self._config, self.allocator, self.record.steps
-        if not rows:
-            tokens = step_budget(config.allocation) * max(1, config.sampling.max_tokens // 8)
-            first = Spent(tokens, 1.0, config.allocation.prompts_per_step / max(1, len(allocator.prompts.ids)), 0.0)
-            return LengthEstimated(0, first.expected_steps(config.run, 1))
-        spent = self.spent(seconds)
-        spent = spent._replace(tokens=spent.tokens - allocator.account.tokens[Disposition.PENDING])
-        pace = (seconds - rows[0].seconds) / (len(rows) - 1) if rows[1:] else rows[0].stats.seconds
-        steps = spent.expected_steps(config.run, len(rows), max(0.0, seconds - pace * len(rows)))
-        return LengthEstimated(allocator.committed_steps, steps)
-
-    def spent(self, seconds: float, more_groups: int = 0) -> Spent:
-        """Return how far the run has come, with `more_groups` that are not committed yet."""
-        account, groups = self.allocator.account, more_groups + self.record.groups
-        tokens = account.generated - account.tokens[Disposition.EVALUATION]
-        epochs = groups / max(1, len(self.allocator.prompts.ids))
-        return Spent(
-            tokens, seconds, epochs, self.record.target_score, self.record.judge_calls, self.record.judge_tokens
-        )
-
-    def spent_with(self, step: int, seconds: float) -> Spent:
-        """Return how far the run has come with the next batch. With `carry_over`, finished rollouts of later batches do
-        not count yet, or the run would end on the short responses."""
-        groups = self.allocator.batch(step) or ()
-        spent = self.spent(seconds, len(groups))
-        own = sum(member.tokens for group in groups for member in group.members)
-        later = self.allocator.account.tokens[Disposition.PENDING] - own
-        return spent._replace(tokens=spent.tokens - later) if self._config.allocation.carry_over else spent
-
-    def epochs_before(self, step: int) -> float:
-        """Return the number of groups in the batches before `step`, divided by that of training prompts."""
-        planned = sum(map(self.allocator.prompts_in, range(self.allocator.committed_steps, step)))
-        since = sum(row.stats.groups for row in self.record.steps[step:])
-        return (self.record.groups + planned - since) / len(self.allocator.prompts.ids)
 
     def lag(self, version: int, step: int) -> int:
         """Return the number of training batches between policy `version` and the policy that is trained on batch
@@ -438,7 +383,7 @@ class RunState:
             "started": self.started,
             "ended": self.ended,
             "newest_version": self.newest_version,
-            "published": msgspec.to_builtins(self._published),
+            "published": msgspec.to_builtins(self.published),
             "reward_code": self.reward_code,
             "lost_batches": self.lost_batches,
             "last": msgspec.to_builtins(self.last),
@@ -469,7 +414,7 @@ class RunState:
         self.oldest_checkpoint_step, self.seconds = state["covered"], state["seconds"]
         self.started, self.ended = state["started"], state["ended"]
         self.newest_version = state.get("newest_version", max(state.get("steps", ()), default=-1))
-        self._published = msgspec.convert(state.get("published"), WeightsPublished | None)
+        self.published = msgspec.convert(state.get("published"), WeightsPublished | None)
         self.reward_code = state.get("reward_code", "")
         self.lost_batches = state.get("lost_batches", 0)
         self.last = msgspec.convert(state.get("last"), LastBatchChosen | None)
@@ -488,13 +433,13 @@ class RunState:
         prompts and their numbers of rollouts."""
         self.load_state_dict(before.state_dict() | {"length": None})
         same_prompts = self.evaluation.prompts == before.evaluation.prompts
-        if not same_prompts or evaluation_settings(self._config) != evaluation_settings(before._config):
-            self._change_measure()
-        if not self.spent(self.seconds).reached(self._config.run):
+        if not same_prompts or evaluation_settings(self.config) != evaluation_settings(before.config):
+            change_measure(self)
+        if not spent(self, self.seconds).reached(self.config.run):
             self.last = None
         if self.allocator.committed_steps == self.steps < before.steps:  # it is to end where it stands
-            self._abandon_evaluations()
-            self._evaluate_if_due(self.steps, self.newest_version)
+            abandon_evaluations(self)
+            evaluate_if_due(self, self.steps, self.newest_version)
         if self.allocator.planner.capabilities.two_stage != before.allocator.planner.capabilities.two_stage:
             # A visit that was begun in one stage cannot end in two, nor the other way round.
             self.allocator.redo_uncommitted()
@@ -508,9 +453,9 @@ class RunState:
         self.flaky.load_state_dict([])
         self.methods.load_state_dict(PromptMethod, fresh.methods.state_dict(PromptMethod))
         self.record.forget_rewards()
-        if self.allocator.committed_steps < self.steps or not self.spent(self.seconds).reached(self._config.run):
+        if self.allocator.committed_steps < self.steps or not spent(self, self.seconds).reached(self.config.run):
             self.last, self.ended = None, False
-        self._change_measure()
+        change_measure(self)
 
     # --- internal ---
 
@@ -523,7 +468,7 @@ class RunState:
     @property
     def _takes_prior(self) -> bool:
         """True if the first evaluation tells the acceptance rates of training."""
-        return self.trends and self._learns and samples_alike(self._config) and not self.comparing
+        return self.trends and self._learns and samples_alike(self.config) and not self.comparing
 
     def _set_comparing(self, comparing: tuple[str, ...]) -> None:
         self.comparing = comparing
@@ -541,13 +486,13 @@ class RunState:
 
     def _set_costs(self, costs: MeasuredCosts | None) -> None:
         self.costs = costs
-        self.allocator.set_costs(costs.delays if costs else None, allocate=self._config.allocation.cost == "seconds")
+        self.allocator.set_costs(costs.delays if costs else None, allocate=self.config.allocation.cost == "seconds")
         if costs and self.allocator.planner.capabilities.meets_target and self.methods.trains_by_advantage:
             self.allocator.planner.costs = costs.totals
 
     def _expect(self, length: LengthEstimated | None) -> None:
         self.length = length
-        self.allocator.planner.steps = length.steps if length else self._config.run.steps
+        self.allocator.planner.steps = length.steps if length else self.config.run.steps
 
     def _tell(self, result: AttemptResult, effects: Effects) -> int | None:
         """Record an outcome. Return the last batch that may need the payload of this rollout, or None if none does."""
@@ -567,11 +512,12 @@ class RunState:
                     take_prior(self.allocator, finished, self._prompts)
                 self.categories.evaluated(finished)
                 effects.evaluated.append(self.record.evaluated(finished, self.seconds, self.allocator.account))
-                effects.problem = self.record.diagnose_evaluation(
+                effects.problem = diagnose_evaluation(
+                    self.record,
                     finished,
-                    self._config.eval_sampling.max_tokens,
-                    self.record.reward_problem(self._config),
-                    self._config.verifier.overlong.mode,
+                    self.config.eval_sampling.max_tokens,
+                    reward_problem(self.record, self.config),
+                    self.config.verifier.overlong.mode,
                 )
         else:
             tell_result = self.allocator.take(rollout_id, attempt, outcome)
@@ -594,47 +540,5 @@ class RunState:
             return None
         self.owners.pop(rollout_id, None)
         if isinstance(outcome, JUDGED):
-            watch_verdict(self, item, result, quarantine=self._config.verifier.quarantine_flaky)
+            watch_verdict(self, item, result, quarantine=self.config.verifier.quarantine_flaky)
         return deadline if kept else None
-
-    def _is_pinned(self, published: WeightsPublished | None) -> bool:
-        current = self.evaluation.current
-        return bool(current and published and current.step < self.steps and current.version in published.pinned)
-
-    def _outdates_evaluation(self, new: WeightsPublished) -> bool:
-        """Return whether other weights replace those of the running evaluation, or of the run's last one. A learner
-        that was killed and has trained again comes to the same weights only if its arithmetic is reproducible."""
-        last = [row for row in self.record.evaluations[-1:] if row.step == self.steps and not self.ended]
-        evaluation, old = self.evaluation.current or next(iter(last), None), self._published
-        if evaluation is None or new.version <= evaluation.version or self._is_pinned(new):
-            return False
-        if self._is_pinned(old):  # the file was lost
-            return True
-        return not (old and old.version >= evaluation.version and old.checksum == new.checksum)
-
-    def _change_measure(self) -> None:
-        """Keep the scores so far from competing with later ones. A running, first or last evaluation begins again."""
-        self.record.supersede()
-        step, version = self.allocator.committed_steps, self.newest_version
-        if (current := self.evaluation.current) and self._is_pinned(self._published):
-            step, version = current.step, current.version
-        if current or (self.started and step in (0, self.steps)):
-            self._abandon_evaluations()
-            self._evaluate_if_due(step, version)
-            self.ended = False
-
-    def _abandon_evaluations(self) -> None:
-        for rollout_id in self.evaluation.abandon():
-            del self.owners[rollout_id]
-
-    def _evaluate_if_due(self, step: int, version: int) -> None:
-        if not self.evaluation.prompts:
-            return
-        self.record.scored_at = self.scored_at
-        evaluate, least = self._config.eval, MIN_GROUP if self.comparing else 1
-        if step in (0, self.steps):
-            samples = max(least, self._config.eval_samples())
-            greedy = samples if self.comparing else 1  # a function of groups may depend on their size
-            self.evaluation.schedule(step, version, samples, greedy if self._config.evaluates_greedily_too else 0)
-        elif evaluate.every_steps and step % evaluate.every_steps == 0:
-            self.evaluation.schedule(step, version, max(least, self._config.eval_samples(curve=True)))

@@ -13,7 +13,8 @@ from gvm_stream.allocator.monitoring.census import Census, counted
 from gvm_stream.allocator.monitoring.gain import Gain
 from gvm_stream.allocator.online import OnlineAllocator
 from gvm_stream.allocator.types import Disposition
-from gvm_stream.broker.history.record import build_report, environment
+from gvm_stream.broker.history.report import build_report, environment
+from gvm_stream.broker.run_length import spent
 from gvm_stream.metrics import Metrics
 from gvm_stream.metrics.labels import Reason
 from gvm_stream.metrics.table import OUTCOMES, VARIANCES, by_acceptance
@@ -194,7 +195,7 @@ def report(broker: Broker, now: float) -> RunReport:
         outcome="failed" if broker.failure else "finished" if finished else "interrupted",
         reason=broker.failure or (stop.reason if stop else ""),
         steps=state.steps,
-        epochs=state.spent(0.0).epochs,
+        epochs=spent(state, 0.0).epochs,
         seconds=broker.seconds(now),
         tokens=account.table(),
         rollouts={disposition.value: n for disposition, n in account.rollouts.items() if n},

@@ -8,9 +8,9 @@ from collections import Counter
 from collections.abc import Sequence
 
 from gvm_stream.allocator.types import ClosedGroup
-from gvm_stream.broker.history.record import EvalRow
+from gvm_stream.broker.history.rows import EvalRow
+from gvm_stream.heldout_scores import Measure
 from gvm_stream.metrics import Metrics
-from gvm_stream.wire.measure import Measure
 
 log = logging.getLogger(__name__)
 

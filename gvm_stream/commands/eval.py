@@ -26,7 +26,7 @@ from msgspec.structs import replace
 
 from gvm_stream.allocator.statistics.reward_scale import RewardFloor
 from gvm_stream.broker.evaluation import EvalRound
-from gvm_stream.broker.history.record import set_row
+from gvm_stream.broker.history.rows import set_row
 from gvm_stream.checks.before_start import check_template
 from gvm_stream.checks.groups import MIN_GROUP
 from gvm_stream.commands.eval_weights import as_whole_model, with_weights
@@ -40,6 +40,7 @@ from gvm_stream.display.report.file import load_report, report_file
 from gvm_stream.environments.tools.check import check_tools
 from gvm_stream.environments.tools.functions import data_with_tools
 from gvm_stream.errors import DataError, ModelError, StreamError, plain
+from gvm_stream.heldout_scores import choose_measure
 from gvm_stream.models.content import token_ids
 from gvm_stream.models.files import is_adapter
 from gvm_stream.processes.event_loop import run_process
@@ -56,7 +57,6 @@ from gvm_stream.verify.reward.history import GUESSED, warns_of_guess
 from gvm_stream.verify.stats import PoolStats
 from gvm_stream.verify.verdict import Verdict, VerdictScored, VerdictUnscorable, VerifyItem
 from gvm_stream.wire.images import with_local_images
-from gvm_stream.wire.measure import choose_measure
 
 NOT_ENDED = VerdictUnscorable("the rollout did not end", "environment")
 BLANK = VerifyItem(answer="", response="")

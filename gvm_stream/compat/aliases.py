@@ -26,7 +26,7 @@ MOVED = {
     "allocator.picture": "broker.status",
     "allocator.recovery": "broker.run_state",
     "allocator.waits": "broker.status",
-    "environment": "broker.history.record",
+    "environment": "broker.history.report",
     "environments.tools.worker": "environments.tools.calls",
     "allocator.from_config": "config.allocator_settings",
     "config_allocation": "config.allocation",

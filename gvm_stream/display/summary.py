@@ -3,7 +3,6 @@ figures are in the report."""
 
 from __future__ import annotations
 
-import math
 import textwrap
 from collections.abc import Iterator
 from contextlib import suppress
@@ -16,8 +15,8 @@ from gvm_stream.display.report.conclusions import collapsed, learned
 from gvm_stream.display.report.sharpening import deciding_changes
 from gvm_stream.errors import plain
 from gvm_stream.files import checkpoint_folders
+from gvm_stream.heldout_scores import estimate, heldout_changes, is_clearly_better, measure_of, valid_evaluations
 from gvm_stream.learner.best import best_state
-from gvm_stream.wire.measure import estimate, heldout_changes, heldout_curve, measure_of, valid_evaluations
 from gvm_stream.wire.report import EvaluationReport, HeldoutChange, RunReport
 
 Rows = Iterator[tuple[str, str]]
@@ -142,11 +141,11 @@ def _files(report: RunReport, folder: Path, resume: str) -> Rows:
             yield "model", str(checkpoints[-1][1])
         elif report["outcome"] == "finished":
             yield "model", "in checkpoints/ of the learner's run.dir"
-        curve = heldout_curve(report, measure_of(report))
-        scores, kept = dict(curve), best_state(best)
-        score = scores.get(kept.step) if kept else None
-        if score is not None and score > max(curve[-1][1], scores.get(0, -math.inf)):
-            yield "best model", f"{best} ({score:.3f}, where the last evaluation has {curve[-1][1]:.3f})"
+        rows, measure, kept = valid_evaluations(report), measure_of(report), best_state(best)
+        for row in (row for row in rows[1:-1] if kept and row["step"] == kept.step):
+            if all(is_clearly_better(row, other, measure) for other in (rows[0], rows[-1])):
+                score, last = (terminal.share(estimate(one, measure)[0]) for one in (row, rows[-1]))
+                yield "best model", f"{best} ({score}, where the last evaluation has {last})"
     yield "report", str(folder / "report.html")
     if resume and report["outcome"] != "finished":
         yield "continue with", resume

@@ -93,7 +93,7 @@ class ForwardBackward:
         policy, so their log-probs are equal bit for bit as long as their weights are."""
         if config.learner.kl_coefficient:
             new_adapter = has_adapter(model) and not is_adapter(config.model.source)
-            start = model if new_adapter else load_and_shard(config.model.source, config, ranks).requires_grad_(False)
+            start = model if new_adapter else load_and_shard(config.model.source, config, ranks, frozen=True)
             self.reference = start
             self._models.append(start)
         for method in methods.learner:
@@ -111,7 +111,7 @@ class ForwardBackward:
 
     def load_frozen(self, source: str) -> PreTrainedModel:
         whole = replace(self._config, learner=replace(self._config.learner, lora_rank=0, train_vision_encoder=False))
-        self._models.append(load_and_shard(source, whole, self._ranks).requires_grad_(False))
+        self._models.append(load_and_shard(source, whole, self._ranks, frozen=True))
         return self._models[-1]
 
     def gather(self, values: Mapping[SampleKey, T]) -> dict[SampleKey, T]:

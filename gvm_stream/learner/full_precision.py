@@ -15,19 +15,11 @@ from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 from transformers import PreTrainedModel
 
-from gvm_stream.config import Config
 from gvm_stream.learner.distributed import gathered
 from gvm_stream.learner.ranks import Ranks
 from gvm_stream.models.loading import compute_device, decoder_layers
 
 Arguments = tuple[tuple[object, ...], dict[str, Any]]
-
-
-def runs_in_float32(config: Config) -> bool:
-    """Return whether `full_precision` works. 4-bit layers and flash attention are bound to bfloat16, and so are the
-    features of images, which are cached for training."""
-    bound = config.model.quantized or config.learner.attention.startswith("flash") or config.data.images
-    return config.model.dtype == "float32" or not bound
 
 
 @contextmanager

@@ -103,7 +103,7 @@ def _offloaded(forward: Callable[..., Any], layer: torch.nn.Module, *inputs: Any
         return _checkpointed(forward, layer, *inputs, **options)
 
 
-def load_and_shard(path: str, config: Config, ranks: Ranks, *, gradient_checkpointing: bool = False) -> PreTrainedModel:
+def load_and_shard(path: str, config: Config, ranks: Ranks, *, frozen: bool = False) -> PreTrainedModel:
     """Load a model for the learner, with the trainable weights in float32, sharded if there are several ranks."""
     device, learner = config.learner.device, config.learner
     at = "cpu" if ranks.sharded else device
@@ -116,17 +116,13 @@ def load_and_shard(path: str, config: Config, ranks: Ranks, *, gradient_checkpoi
         torch.nn.Module.float(model)
     else:
         model = load_model(path, "auto" if ranks.sharded else "float32", at)
-    return set_up(model, config, ranks, gradient_checkpointing=gradient_checkpointing)
-
-
-def set_up(model: PreTrainedModel, config: Config, ranks: Ranks, *, gradient_checkpointing: bool) -> PreTrainedModel:
-    """Apply the images, attention kernel, gradient checkpointing, compilation and sharding that `config` asks for."""
-    learner = config.learner
+    gradient_checkpointing = learner.gradient_checkpointing and not frozen
     if learner.train_vision_encoder:
         _train_encoder(model, config, gradient_checkpointing=gradient_checkpointing)
     hook_images(model, run_images(config), trained=learner.train_vision_encoder)
     set_kernels(model, config, gradient_checkpointing=gradient_checkpointing)
-    return shard(model, ranks, learner.device, config.model.dtype, offload=learner.offload_state)
+    model = shard(model, ranks, learner.device, config.model.dtype, offload=learner.offload_state)
+    return model.requires_grad_(False) if frozen else model
 
 
 def set_kernels(model: PreTrainedModel, config: Config, *, gradient_checkpointing: bool) -> None:

@@ -19,7 +19,7 @@ from transformers import PreTrainedModel
 
 from gvm_stream.config import Config
 from gvm_stream.learner.forward_backward import PackedStep
-from gvm_stream.learner.full_precision import full_precision, runs_in_float32
+from gvm_stream.learner.full_precision import full_precision
 from gvm_stream.learner.optimizers.measured_lr import Movement
 from gvm_stream.learner.ranks import Ranks
 from gvm_stream.models.forward import response_states
@@ -28,6 +28,7 @@ from gvm_stream.models.loading import compute_device
 from gvm_stream.models.logprobs import likeliest_tokens, token_logprobs
 from gvm_stream.models.precision import dithered, fast_products
 from gvm_stream.models.sharing import keep_attention_fused
+from gvm_stream.sizing.memory_needs import measures_in_float32
 
 TOP_K = 64
 """Number of likeliest tokens that are compared one by one. All others count as one token."""
@@ -55,7 +56,7 @@ class UpdateKl:
         self, config: Config, model: PreTrainedModel, ranks: Ranks, probe: PackedStep, on_progress: Callable[[], None]
     ) -> None:
         self._config, self._model, self._ranks, self._probe = config, model, ranks, probe
-        self._exact, self._on_progress = runs_in_float32(config), on_progress
+        self._exact, self._on_progress = measures_in_float32(config), on_progress
         if self._exact:
             keep_attention_fused(model, torch.float32, compute_device(model))
         self._tokens = sum(row.num_loss_tokens for part in probe.parts for row in part.rows)

@@ -1,7 +1,7 @@
 """The time and the disk space that a run is calculated to take, and the setting that would shorten it most.
 
-The time assumes responses of a quarter of `sampling.max_tokens`. It includes evaluations, but not start-up, rewards or
-tools. The disk space leaves out images and large data sets.
+The time assumes the lengths of `lengths.py`, so no advice on `sampling.max_tokens` can rest on it. It includes
+evaluations, but not start-up, rewards or tools. The disk space leaves out images and large data sets.
 """
 
 from __future__ import annotations
@@ -20,8 +20,10 @@ from gvm_stream.errors import GvmStreamError
 from gvm_stream.gpu_info import BFLOAT16, Gpu
 from gvm_stream.models.files import small_files, text_settings
 from gvm_stream.runner.gpus.fitting import LORA_RANK, Keys, changed
-from gvm_stream.runner.gpus.timing import RESPONSE_SHARE, batch_seconds, sampling_seconds, shares_gpus, training_seconds
+from gvm_stream.runner.gpus.rates import frozen_models
+from gvm_stream.runner.gpus.timing import batch_seconds, sampling_seconds, shares_gpus, training_seconds
 from gvm_stream.runner.gpus.updates import ADAPTER_SLOWDOWN, UpdateSeconds
+from gvm_stream.runner.lengths import mean_length
 from gvm_stream.runner.setup.workload import CPU_SPEED, LEARNER_PASSES, MIN_BATCH_S
 from gvm_stream.sizing.disk_needs import run_bytes
 from gvm_stream.sizing.memory_needs import Shape, shape_of, trained_parameters
@@ -35,6 +37,8 @@ OPTIMIZER_TOKENS, DECODING_TOKENS, NEW_PROMPT_TOKENS = 200, 16, 24
 that a prompt does not share with others."""
 OTHER_BYTES = 10 << 20
 """Assumed size of the journal, the prompts and the logs."""
+SUBSAMPLED_SHARE = 0.6
+"""Assumed share of its tokens that the adaptive rule trains on if training takes time (docs/results.md)."""
 WORTH_SAYING = 0.85
 """Share of the time below which a setting is named."""
 
@@ -53,7 +57,7 @@ class RunLength(NamedTuple):
         ends = (
             run.steps * (run.steps < UNLIMITED_STEPS),
             run.epochs * prompts / config.allocation.prompts_per_step,
-            run.max_generated_tokens / (rollouts * RESPONSE_SHARE * config.sampling.max_tokens),
+            run.max_generated_tokens / (rollouts * mean_length(config.sampling.max_tokens)),
             run.max_seconds / batch_s,
         )
         known = [end for end in ends if 0 < end < math.inf]
@@ -77,7 +81,7 @@ def _sentences(config: Config, gpus: Sequence[Gpu], prompts: int) -> list[str]:
         return []
     steps, seconds, bounded = RunLength.of(config, shape, gpus, prompts)
     disk = OTHER_BYTES + run_bytes(config, shape, steps, seconds, elsewhere=bool(weights_root(config, shape)))
-    length = math.ceil(RESPONSE_SHARE * config.sampling.max_tokens)
+    length = math.ceil(mean_length(config.sampling.max_tokens))
     time = _rounded(seconds) + " per 100 batches" * (not bounded)
     first = f"Calculated, not measured: about {time} if responses average {length:,} tokens, and {size(disk)} of disk."
     folder = Path(config.run.dir).absolute()
@@ -99,19 +103,24 @@ def _on_gpus(config: Config, shape: Shape, gpus: Sequence[Gpu]) -> tuple[float, 
     sampling = sampling_seconds(*on, config.run.producers, shared=shared) * (
         1 + ADAPTER_SLOWDOWN * config.sends_adapters
     )
-    batch = batch_seconds(config, training_seconds(*on, config.learner.ranks or 1), sampling, shared=shared)
+    training = _trained_share(config) * training_seconds(*on, config.learner.ranks or 1)
+    batch = batch_seconds(config, training, sampling, shared=shared)
     return max(batch + update.stall(config) / every, update.background / every), sampling
 
 
 def _on_cpu(config: Config, shape: Shape) -> tuple[float, float]:
     learner, cap, token_s = config.learner, config.sampling.max_tokens, shape.parameters / CPU_SPEED
-    tokens = (
-        config.allocation.prompts_per_step * NEW_PROMPT_TOKENS + step_budget(config.allocation) * RESPONSE_SHARE * cap
-    )
+    tokens = config.allocation.prompts_per_step * NEW_PROMPT_TOKENS + step_budget(config.allocation) * mean_length(cap)
     sampling = (tokens / config.run.producers + DECODING_TOKENS * cap) * token_s / config.producer.threads
-    passes = (LEARNER_PASSES + bool(learner.kl_coefficient)) * tokens * token_s
+    passes = (LEARNER_PASSES + bool(learner.kl_coefficient)) * _trained_share(config) * tokens * token_s
     steps = learner.mini_batches * OPTIMIZER_TOKENS * trained_parameters(config, shape) / CPU_SPEED
     return MIN_BATCH_S + batch_seconds(config, (passes + steps) / learner.threads, sampling), sampling
+
+
+def _trained_share(config: Config) -> float:
+    rule = config.allocation
+    subsamples = rule.policy == "adaptive" and rule.options.get("training_cost") != 0 and not frozen_models(config)
+    return SUBSAMPLED_SHARE if subsamples else 1.0
 
 
 def _shortcuts(config: Config, gpus: Sequence[Gpu]) -> Iterator[tuple[str, Keys]]:
@@ -120,8 +129,6 @@ def _shortcuts(config: Config, gpus: Sequence[Gpu]) -> Iterator[tuple[str, Keys]
     if _can_stop_thinking(config):
         yield f"{NO_THINKING} = false", {"sampling.max_tokens": math.ceil(cap / THINKING_FACTOR)}
     changes: list[Keys] = [{"learner.kl_coefficient": 0}, {"allocation.max_lag": config.allocation.max_lag or 1}]
-    if cap >= 256:
-        yield f"halving the responses (sampling.max_tokens = {cap // 2})", {"sampling.max_tokens": cap // 2}
     if not learner.lora_rank:
         changes.append({"learner.lora_rank": LORA_RANK})
     if (

@@ -251,6 +251,8 @@ def learner_memory(config: Config, shape: Shape, ranks: int = 1, *, reduce_once:
     in_layer = LearnerMemory(state + of_layer + waiting + unpacked, kept + tokens * working, 0)
     of_encoder = 2 * cast * encoder.parameters if encoder else 0
     in_encoder = LearnerMemory(state + of_encoder, encoding_bytes(config, shape, config.data.max_prompt_tokens), 0)
+    in_float32 = size == 2 and not cast and measures_in_float32(config)  # the lm_head is copied for the KL of an update
+    measuring = LearnerMemory(state + 4 * head * in_float32, tokens * 4 * shape.hidden, logits)
     at_end = LearnerMemory(state + (4 + size) * outside * (sharded and not lora), 0, 0)
 
     gathered = sharded * size * (2 * outside + layer)  # for the canary
@@ -262,7 +264,14 @@ def learner_memory(config: Config, shape: Shape, ranks: int = 1, *, reduce_once:
     else:
         publishing = resting + share * 2 * shape.parameters * (size == 2) + gathered
     sender = (CONTEXT_BYTES + NCCL_BYTES + 2 * size * head) * bool(config.stream.nccl_address)
-    return max(at_head, in_layer, at_end, in_encoder, key=sum)._replace(publishing=publishing, sender=sender)
+    return max(at_head, in_layer, at_end, in_encoder, measuring, key=sum)._replace(publishing=publishing, sender=sender)
+
+
+def measures_in_float32(config: Config) -> bool:
+    """Return whether the learner measures its updates with `full_precision`. 4-bit layers and flash attention are bound
+    to bfloat16, and so are the features of images, which are cached for training."""
+    bound = config.model.quantized or config.learner.attention.startswith("flash") or config.data.images
+    return config.model.dtype == "float32" or not bound
 
 
 def trained_parameters(config: Config, shape: Shape) -> int:

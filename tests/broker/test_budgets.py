@@ -9,6 +9,7 @@ from gvm_stream.allocator.account import TokenAccount
 from gvm_stream.broker.budgets import Spent
 from gvm_stream.broker.dispatcher import Dispatcher
 from gvm_stream.broker.evaluation import EvalRound
+from gvm_stream.broker.history.problems import reward_problem
 from gvm_stream.broker.history.record import Record
 from gvm_stream.broker.peers import Peer
 from gvm_stream.config import EvalSection, RunSection
@@ -153,7 +154,7 @@ def test_a_target_is_compared_with_the_same_score_in_a_run_and_in_its_report(rew
     record = Record(rewards=RewardHistory(guessed=guessed))
     record.evaluated(EvalRound(0, 0, 2, 0, [], rewards=rewards), 1.0, TokenAccount())
     assert record.target_score == Spent.of_report(report_of(record)).accuracy == pytest.approx(score)
-    assert ("cannot end this run" in record.reward_problem(with_budget(1, target_accuracy=0.9))) == (rewards[0] > 1)
+    assert ("cannot end this run" in reward_problem(record, with_budget(1, target_accuracy=0.9))) == (rewards[0] > 1)
 
 
 def skipping(monkeypatch, *, trained: int, unsolved: int):

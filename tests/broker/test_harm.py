@@ -6,7 +6,8 @@ from msgspec.structs import replace
 from gvm_stream.allocator.account import TokenAccount
 from gvm_stream.broker.evaluation import EvalRound
 from gvm_stream.broker.history.harm import harm
-from gvm_stream.broker.history.record import Record, StepRow
+from gvm_stream.broker.history.record import Record
+from gvm_stream.broker.history.rows import StepRow
 from gvm_stream.diagnosis import REWARD_FAILED
 from gvm_stream.display.report.conclusions import learned
 from gvm_stream.wire.messages import StepStats

@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from gvm_stream.broker.history.problems import diagnose
 from gvm_stream.broker.skipped_batches import skipped_problem
 from gvm_stream.diagnosis import DIVERGED, NONE_ACCEPTED
 from gvm_stream.wire.payload import rollout_ids_of
@@ -60,6 +61,6 @@ def test_a_stricter_reward_is_no_divergence(code, diagnosis):
         return [replace(row, stats=replace(stats, entropy=1 / (1 + solved), lr=1e-4))] * 3
 
     record.steps = batches(30) + batches(0)
-    assert record.diagnose(16) == diagnosis
+    assert diagnose(record, 16) == diagnosis
     record.steps = batches(30) + batches(1)
     assert bool(skipped_problem(record, 3, "")) == (code == "lenient")

@@ -9,7 +9,8 @@ from itertools import product
 import pytest
 
 from gvm_stream.broker import broker, roster
-from gvm_stream.broker.history.record import EvalRow, Record
+from gvm_stream.broker.history.record import Record
+from gvm_stream.broker.history.rows import EvalRow
 from gvm_stream.broker.producer_side import ProducerSide
 from gvm_stream.broker.run_state import RunState
 from gvm_stream.wire.messages import RolloutReport

@@ -7,6 +7,7 @@ from typing import get_args
 import pytest
 from msgspec.structs import replace
 
+from gvm_stream.broker.history.problems import hopeless
 from gvm_stream.broker.history.record import MAX_REASONS, OTHER_REASONS, Record
 from gvm_stream.broker.status import Reason
 from gvm_stream.display.terminal import gain, left
@@ -83,7 +84,7 @@ def test_a_few_missing_verdicts_are_counted_and_do_no_harm() -> None:
     new = [record.judge(f"reason {i}" if i % 2 else None) for i in range(200)]
     assert sum(new) == MAX_REASONS
     assert record.without_verdict[OTHER_REASONS] == 100 - MAX_REASONS
-    assert record.hopeless() == ""
+    assert hopeless(record) == ""
 
 
 def test_a_run_that_could_not_score_continues_once_its_verifier_is_repaired() -> None:

@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from gvm_stream.broker.recovery import initial_state, recover
+from gvm_stream.broker.run_length import spent
 from gvm_stream.checks.groups import group_problem
 from gvm_stream.config.file import parse_config
 from tests.support.desk import Desk, producer
@@ -53,7 +54,7 @@ def test_no_group_is_split_by_credits_deaths_or_damaged_rollouts_and_the_journal
     assert desk.state.conserved
     recover(again := initial_state(config(), prompt_set()), None, desk.commit().journal)
     assert again.state_dict() == desk.state.state_dict()
-    assert again.spent(0).judge_tokens == 70 * again.spent(0).judge_calls > 0
+    assert spent(again, 0).judge_tokens == 70 * spent(again, 0).judge_calls > 0
 
 
 def test_a_run_that_changes_to_groups_says_that_its_first_rewards_mean_nothing():

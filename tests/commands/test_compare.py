@@ -12,7 +12,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from gvm_stream.broker.history.record import EvalRow, Record
+from gvm_stream.broker.history.record import Record
+from gvm_stream.broker.history.rows import EvalRow
 from gvm_stream.cli import main
 from gvm_stream.commands.compare import comparison, tables
 from gvm_stream.commands.compare.curves import LearningCurve, cost_ratio

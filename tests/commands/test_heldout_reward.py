@@ -6,15 +6,16 @@ import math
 import pytest
 
 from gvm_stream.broker.evaluation import EvalRound
-from gvm_stream.broker.history.record import EvalRow, Record
+from gvm_stream.broker.history.record import Record
+from gvm_stream.broker.history.rows import EvalRow
 from gvm_stream.cli import main
 from gvm_stream.commands.watch.directory import result_of
 from gvm_stream.display import terminal
 from gvm_stream.display.progress import Progress
 from gvm_stream.display.report.conclusions import learned
 from gvm_stream.display.report.page import render
+from gvm_stream.heldout_scores import measure_of
 from gvm_stream.verify.reward.history import GUESSED, RewardHistory
-from gvm_stream.wire.measure import measure_of
 from tests.support.report_samples import CONFIG, report
 from tests.support.status_samples import status
 

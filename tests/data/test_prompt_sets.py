@@ -17,7 +17,8 @@ from gvm_stream.allocator.account import TokenAccount
 from gvm_stream.allocator.prompts import Prompts
 from gvm_stream.allocator.types import Scored
 from gvm_stream.broker.evaluation import Evaluation
-from gvm_stream.broker.history.record import EvalRow, Record
+from gvm_stream.broker.history.record import Record
+from gvm_stream.broker.history.rows import EvalRow
 from gvm_stream.broker.run_state import RunState
 from gvm_stream.config import Config
 from gvm_stream.config.file import load_config

@@ -11,6 +11,7 @@ import msgspec
 import pytest
 from rich.console import Console
 
+from gvm_stream.broker.history.problems import diagnose
 from gvm_stream.broker.history.record import Record
 from gvm_stream.cli import main
 from gvm_stream.data.store import LeftOut
@@ -144,7 +145,7 @@ def test_a_line_of_the_allocator_fits_120_columns_with_its_prefix(what, capsys, 
 def test_summary_and_status_say_what_is_likely_wrong(capsys, tmp_path) -> None:
     steps = [step_row(step, response_tokens=40.0 + step, cut_share=0.95, unsolved_groups=3) for step in range(5)]
     record = Record(steps=steps)
-    record.diagnose(80)
+    diagnose(record, 80)
     plain().summary(report(record), Path("runs/a"))
     (tmp_path / "report.json").write_bytes(msgspec.json.encode(report(record)))
     assert main(["status", str(tmp_path)]) == 0

@@ -22,7 +22,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from transformers import AutoTokenizer
 
-from gvm_stream.broker.history.record import Record, SetRow
+from gvm_stream.broker.history.record import Record
+from gvm_stream.broker.history.rows import SetRow
 from gvm_stream.broker.rollout_log import LoggedRollout, LoggedRound, RolloutLog
 from gvm_stream.cli import main
 from gvm_stream.config import ModelSection

@@ -10,6 +10,7 @@ import pytest
 
 from gvm_stream.allocator import Disposition, Scored
 from gvm_stream.broker.journal import REVISION, Upgraded
+from gvm_stream.broker.run_length import epochs_before
 from gvm_stream.broker.run_state import RunState
 from gvm_stream.config.dotted_keys import nested
 from gvm_stream.config.file import parse_config
@@ -179,4 +180,4 @@ def test_the_epoch_that_rewards_get_counts_the_groups_that_batches_really_have()
     items = state.apply_asked("producer", 1000, 0)
     first = len({item.group for item in items if not item.step})
     assert first != 16
-    assert state.epochs_before(1) == first / 400
+    assert epochs_before(state, 1) == first / 400

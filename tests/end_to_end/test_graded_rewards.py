@@ -14,7 +14,8 @@ from gvm_stream.allocator.policies import POLICIES
 from gvm_stream.allocator.published.coefficients import class_conditional
 from gvm_stream.allocator.published.stopping import Rule
 from gvm_stream.broker.evaluation import EvalRound
-from gvm_stream.broker.history.record import EvalRow, Record
+from gvm_stream.broker.history.record import Record
+from gvm_stream.broker.history.rows import EvalRow
 from gvm_stream.config import LearnerSection
 from gvm_stream.estimators.advantages import ADVANTAGES, Group, Measured
 from gvm_stream.learner.trainer import Trainer

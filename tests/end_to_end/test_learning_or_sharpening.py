@@ -10,7 +10,7 @@ from gvm_stream.cli import main
 from gvm_stream.config import EvalSection
 from gvm_stream.display.progress import Progress
 from gvm_stream.display.report.conclusions import learned
-from gvm_stream.wire.measure import paired_change
+from gvm_stream.heldout_scores import paired_change
 from tests.support import scripted_peers as peers
 
 

@@ -127,7 +127,7 @@ def test_an_adapter_on_bfloat16_weights_is_measured_in_float32_in_every_family(f
 def test_a_model_that_is_bound_to_bfloat16_has_its_rounding_subtracted(monkeypatch):
     learner = LearnerSection(lr="auto", mini_batches=2)
     exact = trained(learner, model=coarse_model(0, "float32"))[-1].lr
-    monkeypatch.setattr("gvm_stream.learner.update_kl.runs_in_float32", lambda *_: False)
+    monkeypatch.setattr("gvm_stream.learner.update_kl.measures_in_float32", lambda *_: False)
     assert exact / 2 < trained(learner, model=coarse_model(0, "bfloat16"), dtype="bfloat16")[-1].lr < 2 * exact
 
 

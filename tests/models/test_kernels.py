@@ -31,7 +31,7 @@ pytestmark = [
 def gradient(folder, *overrides):
     config = load_config(CONFIG, [f"model.path={folder}", *overrides])
     with join_ranks("cpu", sharded=config.learner.offload_state) as ranks:
-        model = load_and_shard(str(folder), config, ranks, gradient_checkpointing=config.learner.gradient_checkpointing)
+        model = load_and_shard(str(folder), config, ranks)
         for length in (30, 41):
             batch = micro_batch([sample(range(5, length), 4), sample(range(7, 20), 3), sample(range(9, 20), 3)])
             response_logprobs(model, batch, 1.0).sum().backward()

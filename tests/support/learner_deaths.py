@@ -9,7 +9,8 @@ import torch
 
 from gvm_stream.config import Config, DataSection, LearnerSection, MetricsSection, ModelSection, RunSection
 from gvm_stream.learner.checkpoint import complete_checkpoints
-from gvm_stream.learner.main import Learner, history
+from gvm_stream.learner.loop import Learner
+from gvm_stream.learner.main import history
 from gvm_stream.learner.ranks import Ranks
 from gvm_stream.metrics import Metrics
 from gvm_stream.wire.messages import TrainGroup

@@ -8,7 +8,9 @@ from typing import Any
 
 import msgspec
 
-from gvm_stream.broker.history.record import EvalRow, Record, StepRow, build_report, environment
+from gvm_stream.broker.history.record import Record
+from gvm_stream.broker.history.report import build_report, environment
+from gvm_stream.broker.history.rows import EvalRow, StepRow
 from gvm_stream.config import Config, DataSection, ModelSection
 from tests.support.status_samples import NOISE, STATS
 

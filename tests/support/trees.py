@@ -142,7 +142,7 @@ def weight_change(
     config, figures, computed, shared = parse_config(raw, "test"), [], [], 0
     torch.set_num_threads(1)
     torch.manual_seed(0)
-    model = load_and_shard(str(folder), config, ranks, gradient_checkpointing=config.learner.gradient_checkpointing)
+    model = load_and_shard(str(folder), config, ranks)
     model.get_input_embeddings().register_forward_pre_hook(
         lambda _, inputs: computed.append(inputs[0].numel() * torch.is_grad_enabled())
     )

@@ -8,10 +8,11 @@ from typing import TYPE_CHECKING
 
 from gvm_stream.broker.history.entropy import entropy_trend
 from gvm_stream.diagnosis import REWARD_FAILED, is_still
-from gvm_stream.wire.measure import Measure, change_in_words
+from gvm_stream.heldout_scores import Measure, change_in_words
 
 if TYPE_CHECKING:
-    from gvm_stream.broker.history.record import EvalRow, Record
+    from gvm_stream.broker.history.record import Record
+    from gvm_stream.broker.history.rows import EvalRow
     from gvm_stream.wire.messages import StepStats
 
 WINDOW = 5
@@ -48,8 +49,8 @@ def harm(record: Record, *, judged_in_groups: bool = False) -> str:
 
     evaluated = record.best()
     best = record.accuracy_at(evaluated.best) if evaluated and evaluated.best else None
-    if best and score(best) > score(first):
-        where = f"checkpoints/best in the run directory, from batch {best.step}, with {score(best):.3f}"
+    if best and best is not last and (rise := best.changes.get(measure)) and rise["low"] > 0:
+        where = f"checkpoints/best in the run directory, from batch {best.step}, with {best.score(measure):.3f}"
     elif first.step:
         where = f"that of batch {first.step}, if you have kept its checkpoint"
     else:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 
 from gvm_stream.allocator.types import Failed, Outcome, Scored, Unscorable
-from gvm_stream.broker.history.record import HOPELESS_SHARE, MIN_JUDGED
+from gvm_stream.broker.history.problems import HOPELESS_SHARE, MIN_JUDGED
 
 KEPT_BATCHES = 128
 

@@ -15,7 +15,7 @@ from gvm_stream.commands.compare.curves import LearningCurve, cost_ratio
 from gvm_stream.commands.compare.intervals import MeanInterval, RatioInterval, mean_interval
 from gvm_stream.commands.compare.keys import differing, experiment, other_measures
 from gvm_stream.commands.compare.runs import ComparedRun, Cost
-from gvm_stream.wire.measure import Measure, choose_measure, unpaired_margin
+from gvm_stream.heldout_scores import Measure, choose_measure, unpaired_margin
 from gvm_stream.wire.report import HeldoutChange
 
 TARGET_SHARE = 0.9

@@ -19,7 +19,7 @@ from gvm_stream.display.report.file import REPORT, RunNotEnded, load_report, rep
 from gvm_stream.display.report.sharpening import greedy_note
 from gvm_stream.errors import DataError
 from gvm_stream.files import INPUTS
-from gvm_stream.wire.measure import Measure, bounded, is_complete, success_guessed
+from gvm_stream.heldout_scores import Measure, bounded, is_complete, success_guessed
 from gvm_stream.wire.membership import is_open
 from gvm_stream.wire.report import HeldoutChange, RunReport, rows_by_reason
 

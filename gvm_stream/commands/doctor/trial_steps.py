@@ -156,7 +156,7 @@ def learn(config: Config, small: str) -> TrialResult:
     served, config = config.producer.engine == "vllm-server", _with_model(config, small)
     learner, dtype, device = config.learner, config.model.dtype, torch.device(config.learner.device)
     source = base_of(config.model.source)  # an engine has no more before it gets the learner's weights
-    model = load_and_shard(source, config, Ranks(), gradient_checkpointing=learner.gradient_checkpointing)
+    model = load_and_shard(source, config, Ranks())
     size = model.config.get_text_config().vocab_size  # a server's tokens may be beyond those of a small model
     prompt, tokens = (np.fmod(np.array(ids, np.int32), size) for ids in (rollout.prompt, rollout.tokens))
     batch = micro_batch([Sample.of(prompt, tokens, np.array(rollout.logprobs, np.float32))], device)

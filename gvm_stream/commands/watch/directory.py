@@ -17,7 +17,7 @@ from gvm_stream.display import terminal
 from gvm_stream.display.learning_rate import rate_warning
 from gvm_stream.display.report.file import REPORT, SETTINGS, load_report
 from gvm_stream.errors import DataError, plain
-from gvm_stream.wire.measure import heldout_curve, measure_of
+from gvm_stream.heldout_scores import heldout_curve, measure_of
 
 
 class RunResult(msgspec.Struct, frozen=True, kw_only=True):

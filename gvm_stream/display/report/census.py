@@ -9,7 +9,7 @@ from gvm_stream.allocator.selection.states import STATES
 from gvm_stream.display.report.charts import Chart, Series, floats, line_chart
 from gvm_stream.display.report.conclusions import Z95, selects_prompts
 from gvm_stream.display.terminal import share, with_margin
-from gvm_stream.wire.measure import measure_of
+from gvm_stream.heldout_scores import measure_of
 from gvm_stream.wire.report import RunReport
 
 

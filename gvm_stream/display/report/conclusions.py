@@ -15,8 +15,8 @@ from gvm_stream.display.report.doubt import change_doubt
 from gvm_stream.display.report.sharpening import deciding_changes, greedy_note
 from gvm_stream.display.terminal import count, share, without_verdict
 from gvm_stream.display.training_reward import training_reward
-from gvm_stream.wire.measure import Z95 as Z95
-from gvm_stream.wire.measure import (
+from gvm_stream.heldout_scores import Z95 as Z95
+from gvm_stream.heldout_scores import (
     change_in_words,
     estimate,
     heldout_changes,
@@ -25,7 +25,7 @@ from gvm_stream.wire.measure import (
     unpaired_margin,
     valid_evaluations,
 )
-from gvm_stream.wire.report import RunReport
+from gvm_stream.wire.report import RunReport, rows_by_reason
 
 TRAINER_BOUND, GENERATION_BOUND = 0.15, 0.4
 """Bounds on the share of the time that the learner waited for rollouts. Below the first, the trainer is the bottleneck;
@@ -122,7 +122,8 @@ def learned(report: RunReport) -> Conclusion:
     if high < 0:
         advice = report.get("harm") or "Look at loss, gradient norm and mismatch; try a lower learner.lr."
         return Conclusion(question, "It got worse", "bad", text, advice)
-    advice = "More held-out prompts (eval.prompts) or more batches would tell."
+    key = " (eval.prompts)" * ("not_evaluated" in rows_by_reason(report))
+    advice = f"More held-out prompts{key} or more batches would tell."
     return Conclusion(question, "Cannot be told", "unclear", text, advice)
 
 

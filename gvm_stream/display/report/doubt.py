@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from gvm_stream.broker.history.harm import reward_doubt
-from gvm_stream.wire.measure import valid_evaluations
+from gvm_stream.heldout_scores import valid_evaluations
 from gvm_stream.wire.messages import StepStats
 from gvm_stream.wire.report import RunReport
 

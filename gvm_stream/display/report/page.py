@@ -27,8 +27,8 @@ from gvm_stream.display.report.template import fill
 from gvm_stream.display.report.thumbnails import thumbnail
 from gvm_stream.display.terminal import SELECTED_REWARD, count, duration, share
 from gvm_stream.errors import DataError, GvmStreamError
+from gvm_stream.heldout_scores import Measure, estimate, heldout_curve, measure_of, valid_evaluations
 from gvm_stream.reward_signal import MAX_PARTS
-from gvm_stream.wire.measure import Measure, estimate, heldout_curve, measure_of, valid_evaluations
 from gvm_stream.wire.report import BatchReport, EvaluationReport, HeldoutResult, RunReport
 
 ENDS = {

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from gvm_stream.broker.history.entropy import entropy_trend
-from gvm_stream.wire.measure import Measure, estimate, heldout_changes, only_sampled_rose, valid_evaluations
+from gvm_stream.heldout_scores import Measure, estimate, heldout_changes, only_sampled_rose, valid_evaluations
 from gvm_stream.wire.report import HeldoutChange, RunReport
 
 

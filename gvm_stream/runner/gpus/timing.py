@@ -7,6 +7,7 @@ from typing import NamedTuple
 from gvm_stream.config import Config, step_budget
 from gvm_stream.gpu_info import Gpu
 from gvm_stream.runner.gpus.rates import PCIE, EngineRates, LearnerRates, Speeds, frozen_models
+from gvm_stream.runner.lengths import mean_length
 from gvm_stream.sizing.memory_needs import (
     DTYPE_BYTES,
     USABLE,
@@ -18,8 +19,8 @@ from gvm_stream.sizing.memory_needs import (
     learner_memory,
 )
 
-RESPONSE_SHARE, PROMPT_SHARE = 1 / 4, 1 / 8
-"""Assumed mean lengths, as shares of their limits."""
+PROMPT_SHARE = 1 / 8
+"""Assumed mean length of prompts, as a share of their limit."""
 CONTEXT = 4 / 3
 """Assumed mean position of a token in its response, over the mean length. Most tokens are in the long responses."""
 SIGNAL_SHARE = 0.55
@@ -38,7 +39,7 @@ class _Lengths(NamedTuple):
 
     @classmethod
     def of(cls, config: Config, response: float = 0.0) -> _Lengths:
-        response = response or RESPONSE_SHARE * config.sampling.max_tokens
+        response = response or mean_length(config.sampling.max_tokens)
         return cls(PROMPT_SHARE * config.data.max_prompt_tokens, response)
 
 

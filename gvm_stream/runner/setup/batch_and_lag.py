@@ -1,6 +1,6 @@
 """Decides on the batch size and the lag that keep the engines of GPUs full.
 
-While the longest response is generated, each other running rollout is followed by `TAIL` more. They must all have a
+While the longest response is generated, each other running rollout is followed by several more. They must all have a
 place in the batches that the lag allows, or the engines run empty.
 """
 
@@ -13,13 +13,13 @@ from gvm_stream.config import Config, step_budget
 from gvm_stream.config.allocator_settings import capabilities_of
 from gvm_stream.config.recipe_forms import CURRENT_FORM
 from gvm_stream.gpu_info import Gpu
+from gvm_stream.runner.lengths import LONG_RESPONSES, mean_length
 from gvm_stream.runner.setup.draft import Draft
 from gvm_stream.runner.setup.gpu_settings import rollouts_in_engines
 
-LONG_RESPONSES = 256
-"""Least `sampling.max_tokens` for which the lengths differ so much that the lag grows."""
 TAIL = 6
-"""Length of the longest response over the mean, as in traces of Phi-4-reasoning (5.3) and Nemotron-Nano-9B (6.2)."""
+"""Length of the longest response over the mean, as in traces of Phi-4-reasoning (5.3) and Nemotron-Nano-9B (6.2). It is
+less under a limit that leaves reasoning little room."""
 MARGIN = 4 / 3
 """Factor on those places for weight updates, and for evaluations, during which engines keep older weights."""
 USUAL_LAG, SMALL_BATCH_LAG, MAX_LAG = 4, 6, 8
@@ -43,8 +43,9 @@ def decide_pipeline(draft: Draft, gpus: Sequence[Gpu], prompts: int) -> None:
     long = config.sampling.max_tokens >= LONG_RESPONSES
     if not (long or grows):
         return
-    running = rollouts_in_engines(draft, gpus, config.sampling.max_tokens / TAIL, full=long)
-    places = MARGIN * TAIL * running
+    response = mean_length(config.sampling.max_tokens, 1 / TAIL)
+    running = rollouts_in_engines(draft, gpus, response, full=long)
+    places = MARGIN * running * config.sampling.max_tokens / response
     if grows:
         most = MAX_CLUSTER_ROLLOUTS if long and len(gpus) > 8 else MAX_ROLLOUTS
         wanted = min(places / (USUAL_LAG - 1) if long else running, most)
@@ -74,5 +75,5 @@ def greatest_lag(config: Config) -> int:
 
 
 def _budget_in_groups(config: Config, prompts: int) -> float:
-    tokens = config.allocation.usual_group * config.sampling.max_tokens / TAIL
+    tokens = config.allocation.usual_group * mean_length(config.sampling.max_tokens, 1 / TAIL)
     return min(config.run.epochs * prompts or math.inf, config.run.max_generated_tokens / tokens or math.inf)

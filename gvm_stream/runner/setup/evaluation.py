@@ -1,4 +1,5 @@
-"""Sizes and spaces the evaluations so that they take about a tenth of a run. Costs are in training rollouts."""
+"""Sizes and spaces the evaluations. The first and the last tell whether the run has learned, so they get their prompts
+before a curve gets any. Costs are in training rollouts."""
 
 from __future__ import annotations
 
@@ -9,13 +10,18 @@ from dataclasses import dataclass, replace
 from gvm_stream.checks.groups import MIN_GROUP
 from gvm_stream.config import Config, EvalSection
 from gvm_stream.config.verifier import used_kinds
+from gvm_stream.heldout_scores import Z95
 from gvm_stream.runner.setup.draft import Draft
 from gvm_stream.runner.setup.workload import Workload
 from gvm_stream.wording import Detail
 
-SHARE = 0.1
+SHARE, CURVE_SHARE = 0.25, 0.1
+"""Greatest share of a run for all evaluations, and for those between the first and the last."""
+CHANGED = 0.25
+"""Assumed share of the held-out prompts whose verdict changes in a run. It sets the margin of the change."""
 SIZES = (32, 64, 128, 256, 512, 1024)
-"""Choices of `eval.prompts`. They are few, because only runs with the same value can be compared."""
+"""Choices of `eval.prompts`. They are few, because only runs with the same value can be compared. The largest gives
+a margin of about 0.03."""
 SAMPLES = EvalSection().samples
 """The only choice of `eval.samples` besides 1, since `--eval.temperature=0` is refused with any other."""
 MIN_INTERVAL = 5
@@ -60,12 +66,16 @@ class EvaluationPlan:
         return self.work.steps * self.work.rollouts
 
     @property
-    def budget(self) -> float:
-        return self.training * SHARE / (1 - SHARE)
+    def margin(self) -> float:
+        """Expected half-width of the 95 % interval of the change in accuracy."""
+        return min(1, Z95 * math.sqrt(CHANGED / self.evaluated))
 
     @property
     def total(self) -> float:
         return 2 * self.cost(self.end_samples) + self.points * self.cost(self.curve_samples)
+
+    def budget(self, share: float) -> float:
+        return self.training * share / (1 - share)
 
     def cost(self, samples: int) -> float:
         """Return the cost of one evaluation."""
@@ -89,15 +99,16 @@ def decide_evaluation(draft: Draft, work: Workload, sets: Sequence[int]) -> None
         config.evaluates_greedily_too,
         least > 1,
     )
+    wanted = plan.prompts if "eval.prompts" in draft else _wanted(plan)
     if "eval.prompts" not in draft:
-        plan = replace(plan, prompts=_prompts(plan, spaced=spaced))
-    draft.decide("eval.prompts", plan.prompts, "at most, of each held-out set; more give a smaller standard error")
+        plan = replace(plan, prompts=_affordable(plan, wanted))
+    draft.decide("eval.prompts", plan.prompts, "at most, of each held-out set; more give a smaller margin")
 
     more = replace(plan, samples=SAMPLES)
     free = "eval.samples" not in draft and config.eval.temperature != 0
     no_more_prompts = "eval.prompts" in draft.fixed or plan.prompts >= max(plan.sets)
     quick = (more.cost(SAMPLES) - more.cost(1)) / work.rollouts * work.batch_s <= MAX_DELAY_S
-    if free and quick and no_more_prompts and more.total <= plan.budget / (1 if spaced else 2):
+    if free and quick and no_more_prompts and more.total <= plan.budget(CURVE_SHARE) / (1 if spaced else 2):
         plan = more
         draft.decide("eval.samples", SAMPLES, "of each prompt before and after training, which also gives pass@k")
     else:
@@ -105,11 +116,9 @@ def decide_evaluation(draft: Draft, work: Workload, sets: Sequence[int]) -> None
 
     if not spaced:
         needed = bool(config.run.target_accuracy) or "eval.curve_samples" in draft
-        interval = _interval(plan, config, needed=needed, target=bool(config.run.target_accuracy))
-        plan = replace(plan, every_steps=interval)
-    reason = (
-        "batches; evaluations get up to about a tenth of the run" if plan.points else "batches, if the run is extended"
-    )
+        left = plan.budget(SHARE) - plan.total if plan.prompts == wanted else 0
+        plan = replace(plan, every_steps=_interval(plan, config, math.inf if needed else left, needed=needed))
+    reason = "batches; the curve gets up to a tenth of the run" if plan.points else "batches, if the run is extended"
     draft.decide("eval.every_steps", plan.every_steps, reason)
     _note(draft, plan, counted=bool(sets))
 
@@ -119,26 +128,25 @@ def _compares_responses(config: Config) -> bool:
     return ("judge" in kinds and verifier.judge.mode == "rank") or ("python" in kinds and verifier.group is True)
 
 
-def _prompts(plan: EvaluationPlan, *, spaced: bool) -> int:
-    """Return the largest size that the run can afford. Unless the interval is given, room is left for a curve: size
-    and number of the evaluations both grow with the root of the run's length, from five for 6,400 rollouts."""
-    points = 0 if spaced else max(0, 5 * math.sqrt(plan.training / 6400) - 2)
-
-    def fits(size: int) -> bool:
-        sized = replace(plan, prompts=size)
-        samples = sized.evaluated * (2 * plan.end_samples + points * plan.curve_samples)
-        return max(sized.total, samples) <= 1.25 * plan.budget  # sizes double, so a strict limit would fall short
-
-    return max((size for size in SIZES if size < 2 * max(plan.sets) and fits(size)), default=SIZES[0])
+def _wanted(plan: EvaluationPlan) -> int:
+    """Return the smallest size that takes all held-out prompts, or enough of them for the smallest margin."""
+    return next(size for size in SIZES if replace(plan, prompts=size).evaluated >= min(sum(plan.sets), SIZES[-1]))
 
 
-def _interval(plan: EvaluationPlan, config: Config, *, needed: bool, target: bool) -> int:
-    """Return the interval that spends what the first and the last evaluation leave. It is never 0, since a run keeps
-    it when it is extended. If one is `needed`, there is an evaluation during training whatever it costs. A `target`
-    may be reached long before the end, so it is tested as often as the tenth allows."""
-    steps, each = plan.work.steps, plan.cost(plan.curve_samples)
-    points = min(round((plan.budget - 2 * plan.cost(plan.end_samples)) / each), steps if target else MAX_POINTS - 1)
-    interval = steps / (points + 1) if points > 0 else steps * max(1, each / plan.budget)
+def _affordable(plan: EvaluationPlan, wanted: int) -> int:
+    """Return the largest size up to `wanted` that fits. Only responses count, so that all recipes get the same size."""
+    samples = 2 * plan.end_samples + plan.points * plan.curve_samples
+    most = 1.25 * plan.budget(SHARE) / samples  # sizes double, so a strict limit would fall short
+    return max((n for n in SIZES if n <= wanted and replace(plan, prompts=n).evaluated <= most), default=SIZES[0])
+
+
+def _interval(plan: EvaluationPlan, config: Config, left: float, *, needed: bool) -> int:
+    """Return the interval that spends what is `left`, up to the curve's share. It is never 0, since a run keeps it when
+    it is extended. If one is `needed`, there is an evaluation during training whatever it costs. A target may be
+    reached long before the end, so it is tested as often as the share allows."""
+    steps, each, budget = plan.work.steps, plan.cost(plan.curve_samples), plan.budget(CURVE_SHARE)
+    points = min(round(min(left, budget) / each), steps if config.run.target_accuracy else MAX_POINTS - 1)
+    interval = steps / (points + 1) if points > 0 else steps * max(1, each / budget)
     interval = max(interval, MIN_INTERVAL, MIN_LAGS * config.allocation.max_lag * config.allocation.carry_over)
     every = config.learner.publish_every  # an evaluation between two updates would need one of its own
     interval = every * math.ceil(interval / every)
@@ -149,22 +157,20 @@ def _note(draft: Draft, plan: EvaluationPlan, *, counted: bool) -> None:
     steps, share = plan.work.steps, plan.total / (plan.total + plan.training)
     length = f"{'an estimated ' * (steps != draft.given('run.steps'))}{steps:,} batch{'es' * (steps > 1)}"
     during = f"every {plan.every_steps:,} batches" if plan.every_steps > 1 else "after every batch"
-    if share > 1.5 * SHARE:
+    if share > 1.25 * SHARE:
         given = [key for key in ("eval.every_steps", "eval.samples") if key in draft.fixed]
         length += " and".join(f" with {key} = {draft.given(key)}" for key in given)
     cost = (
         f"Evaluations take about {max(1, round(100 * share))} % of a run of {length}: before and after training"
         f"{f', and {during}' * bool(plan.points)}."
     )
-    error = f"the standard error of an accuracy is at most {0.5 / math.sqrt(plan.evaluated):.2g}"
+    used = f"all held-out prompts ({plan.evaluated:,})"
     if not counted:
-        used = f"{plan.evaluated:,} held-out tasks if there are so many; then {error}"
+        used = f"{plan.evaluated:,} held-out tasks if there are so many"
     elif plan.evaluated < sum(plan.sets):
-        used = (
-            f"a fixed random sample of {plan.evaluated:,} of the {sum(plan.sets):,} held-out prompts "
-            f"(eval.prompts = {max(plan.sets)} takes all); {error}"
-        )
+        used = f"a fixed random sample of {plan.evaluated:,} of the {sum(plan.sets):,} held-out prompts"
+    note = f"{cost} They use {used}. Expect a margin of about ± {plan.margin:.2f} on the change in accuracy"
+    if (wanted := replace(plan, prompts=_wanted(plan))).evaluated > plan.evaluated:
+        draft.notes.append(f"{note}; eval.prompts = {wanted.prompts} gives ± {wanted.margin:.2f}.")
     else:
-        used = f"all held-out prompts ({plan.evaluated:,}); {error}"
-    note = f"{cost} They use {used}."
-    draft.notes.append(note if share > 0.5 or plan.evaluated < sum(plan.sets) else Detail(note))
+        draft.notes.append(f"{note}." if share > 0.5 else Detail(f"{note}."))

@@ -6,9 +6,8 @@ import math
 from typing import NamedTuple
 
 from gvm_stream.config import UNLIMITED_STEPS, Config, RunSection
+from gvm_stream.runner.lengths import mean_length
 
-RESPONSE_SHARE = 1 / 4
-"""Assumed length of a response, as a share of `sampling.max_tokens`."""
 CPU_SPEED, GPU_SPEED = 3e10, 4e12
 """Assumed tokens per second times the parameters of the model. Only the order of magnitude matters."""
 MIN_BATCH_S = 0.25
@@ -33,7 +32,7 @@ def estimate_workload(
 ) -> Workload:
     """Return the workload for so many training `prompts` of a mean length, and a model of `size` parameters."""
     run, allocation = config.run, config.allocation
-    response = max(1, config.sampling.max_tokens * RESPONSE_SHARE)
+    response = mean_length(config.sampling.max_tokens)
     group = allocation.usual_group
     if allocation.budget == "tokens":
         group = max(1, allocation.tokens_per_prompt / response)

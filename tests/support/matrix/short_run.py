@@ -15,7 +15,7 @@ from gvm_stream.config import Config
 from gvm_stream.config.file import load_config
 from gvm_stream.images.ids import PROBE
 from gvm_stream.learner.checkpoint import complete_checkpoints
-from gvm_stream.learner.main import Learner
+from gvm_stream.learner.loop import Learner
 from gvm_stream.learner.ranks import Ranks
 from gvm_stream.metrics import Metrics
 from gvm_stream.producers.engine_thread import difference_from

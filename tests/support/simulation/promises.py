@@ -8,6 +8,7 @@ import struct
 
 import msgspec
 
+from gvm_stream.broker.evaluation_schedule import pinned_version
 from gvm_stream.broker.recovery import initial_state, recover
 from gvm_stream.weights.files import published_path
 from tests.support.simulation.producer import FAILING
@@ -40,7 +41,7 @@ class Promises:
         for row in state.record.evaluations[self._evaluations :]:
             self._of_evaluation(row)
         self._evaluations = len(state.record.evaluations)
-        if (pinned := state.pinned_version) is not None:
+        if (pinned := pinned_version(state)) is not None:
             assert published_path(world.folder / "weights", pinned).exists(), "weights are deleted before their score"
         if not world.outage or self._before_outage is None:
             self._before_outage = allocator.committed_steps + world.config.allocation.max_lag + 1

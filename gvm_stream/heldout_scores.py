@@ -1,4 +1,4 @@
-"""Whether the progress of a run is measured by held-out accuracy or by held-out reward, and how it has changed."""
+"""Held-out scores: whether accuracy or reward measures a run, and their changes with 95 % intervals."""
 
 from __future__ import annotations
 
@@ -94,6 +94,14 @@ def unpaired_margin(*ends: tuple[float | None, float | None], measure: Measure) 
     else:
         single = all(p is None or not error or math.isclose(error**2, p * (1 - p)) for p, error in ends)
     return None if single or not any(errors) else Z95 * math.hypot(*errors)
+
+
+def is_clearly_better(one: HeldoutResult, other: HeldoutResult, measure: Measure) -> bool:
+    """Return whether a score exceeds another by more than their unpaired margin. That is wider than the paired one,
+    which allows for the choice of the highest of several scores."""
+    ends = estimate(one, measure), estimate(other, measure)
+    (high, _), (low, _), margin = *ends, unpaired_margin(*ends, measure=measure)
+    return high is not None and low is not None and margin is not None and high - low > margin
 
 
 def bounded(changes: Mapping[str, HeldoutChange]) -> dict[str, HeldoutChange]:

@@ -1,0 +1,113 @@
+"""Looks for problems in the history of a run, with the tests of `gvm_stream.diagnosis`. The record keeps the newest."""
+
+from __future__ import annotations
+
+from gvm_stream.broker.evaluation import EvalRound
+from gvm_stream.broker.history.record import Record
+from gvm_stream.config import Config
+from gvm_stream.diagnosis import (
+    ALL_ACCEPTED,
+    COMPARED,
+    DIVERGED,
+    MIN_RESPONSES,
+    NONE_ACCEPTED,
+    REWARD_FAILED,
+    SEVERAL,
+    TRUNCATED_SHARE,
+    diagnosis,
+    evaluation_diagnosis,
+    fallen_reward,
+    has_collapsed,
+    has_moved,
+    is_still,
+)
+from gvm_stream.verify.verdict import TIMEOUT
+
+MIN_JUDGED = 64
+"""Number of responses after which a verifier that has scored hardly any of them is taken for broken."""
+HOPELESS_SHARE = 0.9
+MIN_TIMEOUTS = 8
+NO_SHARE = (
+    "run.target_accuracy = {:g} cannot end this run: success is only guessed, so the mean reward is its score, and "
+    "that is above 1; set verifier.success_threshold"
+)
+
+
+def hopeless(record: Record, min_judged: int = MIN_JUDGED) -> str:
+    """Return why hardly any response has got a verdict since the allocator was started, as a sentence. Return an
+    empty text if that is not so, or if fewer than `min_judged` responses were judged."""
+    judged, missing = record.judged - record.before_restart[0], sum(record.without_verdict.values())
+    missing -= record.before_restart[1]
+    if missing == judged >= MIN_TIMEOUTS and record.without_verdict.keys() == {TIMEOUT.reason}:
+        return f"all of the first {judged} responses got no verdict: {TIMEOUT.reason}; raise verifier.timeout_s"
+    if judged < min_judged or missing < HOPELESS_SHARE * judged:
+        return ""
+    reason = max(record.without_verdict, key=record.without_verdict.__getitem__)
+    return f"{missing} of the first {judged} responses got no verdict, most of them because of: {reason}"
+
+
+def reward_problem(record: Record, config: Config) -> str:
+    """Return what the user should know about the rewards, as a sentence without its full stop, if anything."""
+    target = config.run.target_accuracy
+    no_share = target and record.success_guessed and any(round(row.mean_reward, 9) > 1 for row in record.valid)
+    return _both(record.rewards.problem(config), NO_SHARE.format(target) if no_share else "")
+
+
+def diagnose(record: Record, max_tokens: int, of_rewards: str = "", overlong: str = "wrong") -> str:
+    """Look for faults that the last batches share. Return what is likely wrong if that is new in this run, and an
+    empty text otherwise. `of_rewards` is a problem with the rewards; the others are those of `diagnosis`."""
+    batches, first = record.first_and_last(record.reward_since), record.accuracy_at(0)
+    found = diagnosis(batches, max_tokens, overlong, guessed=record.success_guessed)
+    few = sum(one.groups for one in batches) < MIN_RESPONSES
+    if found in (NONE_ACCEPTED, ALL_ACCEPTED) and few and (record.reward_since or (first and 0 < first.accuracy < 1)):
+        found = ""  # a few small batches may be alike by chance
+    found = _both(of_rewards, found)
+    if len(batches) >= SEVERAL or found:  # until then, the first evaluation says more
+        record.diagnosis = found
+    return _new_diagnosis(record)
+
+
+def diagnose_evaluation(
+    record: Record, result: EvalRound, max_tokens: int, of_rewards: str = "", overlong: str = "wrong"
+) -> str:
+    """Look for faults in the responses of an evaluation, as `diagnose` does for batches."""
+    if not result.complete:
+        return ""
+    if result.step == 0:
+        record.diagnosis = _both(
+            of_rewards,
+            evaluation_diagnosis(result.rewards, result.accuracy, result.truncated, max_tokens, overlong),
+        )
+    elif record.rewards.compared_late:
+        record.diagnosis = of_rewards
+    elif (
+        (first := record.accuracy_at(0))
+        and not (DIVERGED in record.diagnosis or REWARD_FAILED in record.diagnosis)
+        and result.reward < first.mean_reward - (first.reward_standard_error or 0)
+        and result.reward <= fallen_reward(first.mean_reward, record.success_guessed)
+    ):
+        prompts = result.num_prompts
+        if has_collapsed(first.accuracy * prompts, prompts, result.accuracy * prompts, prompts):
+            record.diagnosis = _both(of_rewards, DIVERGED if _has_moved(record, result) else REWARD_FAILED)
+    return _new_diagnosis(record)
+
+
+def _has_moved(record: Record, result: EvalRound) -> bool:
+    """Return whether a collapsed evaluation shows another policy, and not a reward that has just failed."""
+    batches = [row.stats for row in record.steps[: result.step]]
+    last = -min(SEVERAL - 1, len(batches) - 1) or len(batches)  # more failed batches are diagnosed themselves
+    warned = any(stats.lr_warning for stats in batches[-1:])
+    truncated = result.truncated >= TRUNCATED_SHARE * len(result.rewards)
+    changed = has_moved(batches[:last][-COMPARED:], batches[last:])
+    return not is_still(batches) and (warned or truncated or changed or any(result.accepted))
+
+
+def _new_diagnosis(record: Record) -> str:
+    if not record.diagnosis or record.diagnosis in record.diagnosed:
+        return ""
+    record.diagnosed.append(record.diagnosis)
+    return record.diagnosis
+
+
+def _both(first: str, second: str) -> str:
+    return "; ".join(filter(None, (first, second)))
