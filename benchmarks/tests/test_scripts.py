@@ -8,7 +8,6 @@ import pytest
 import torch
 
 from benchmarks.gpu import learner
-from benchmarks.speed.service import SLOTS, bare_loop, service
 
 
 @pytest.fixture(autouse=True)
@@ -33,15 +32,3 @@ def test_floating_point_operations_by_hand() -> None:
     length, response = row.length, row.logprobs.size
     body = 2 * (4 * 64 * 64 + 3 * 64 * 128 + 2 * 64) + 64
     assert learner.flops(model, [row]) == 6 * (body * length + 512 * 64 * response + 64 * 2 * length**2)
-
-
-@pytest.mark.stream
-def test_a_turn_may_have_fewer_rollouts_than_are_in_flight() -> None:
-    with bare_loop(1, 4 << 10) as running:
-        assert running.measure(SLOTS // 2)["receipt_p99_ms"] > 0
-
-
-@pytest.mark.stream
-def test_the_service_takes_the_longest_rollouts_of_its_benchmark() -> None:
-    with service(2, 64 << 10, spool=False, prompts=700) as running:
-        assert running.measure(1024)["rollouts_per_second"] > 0

@@ -136,11 +136,6 @@ def _parquet(given: Iterable[Mapping[str, object]], name: str) -> bytes:
     return bytes(content.getvalue())
 
 
-def reward_keys(reward: Reward, path: Path) -> dict[str, object]:
-    """Return the keys of [verifier] for a reward. Its functions are written to the module at `path`."""
-    return saved_reward(weighted_parts(reward), path)[0]
-
-
 def weighted_parts(reward: Reward) -> list[tuple[RewardPart, float]]:
     given: object = reward
     parts: Any = given if isinstance(given, Iterable) and not (isinstance(given, str) or callable(given)) else [given]
@@ -150,7 +145,7 @@ def weighted_parts(reward: Reward) -> list[tuple[RewardPart, float]]:
 def saved_reward(
     weighted: Sequence[tuple[Any, float]], path: Path, tokenizers: Sequence[object] = ()
 ) -> tuple[dict[str, object], str]:
-    """Return the result of `reward_keys` and the checksum of the reward functions."""
+    """Return the keys of [verifier] for a reward, and the checksum of its functions, which are written to `path`."""
     kinds: dict[str, float] = {}
     functions: dict[str, float] = {}
     saved: dict[str, Callable[..., object]] = {}

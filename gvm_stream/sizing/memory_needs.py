@@ -18,8 +18,6 @@ if TYPE_CHECKING:
 DTYPE_BYTES = {"float32": 4, "bfloat16": 2}
 USABLE = 0.95
 """Share of a GPU's memory that processes may plan with."""
-TRAINING_BYTES = 16
-"""Bytes per trained parameter: master weights, gradient and AdamW's two moments in float32."""
 MOMENT_BLOCK, MIN_8BIT_ROW = 256, 128
 """Number of 8-bit moments that share a scale in bitsandbytes, and the shortest row that is worth such a block."""
 REFERENCE_BYTES = 4

@@ -51,14 +51,8 @@ def encode_delta(old: bytes, new: bytes) -> bytes | None:
     return _MARK + _packed(np.diff(np.concatenate(places)), _BYTE) + _packed(np.concatenate(steps) + _ZERO, _HALF)
 
 
-def apply_delta(old: bytes, delta: bytes) -> bytes:
-    """Return the chunk for which `encode_delta` gave `delta`. Raise WireError if it is no delta of such a chunk."""
-    patch(chunk := bytearray(old), delta)
-    return bytes(chunk)
-
-
 def patch(chunk: bytearray | memoryview, delta: bytes) -> None:
-    """Do the work of `apply_delta` in place."""
+    """Turn an old chunk into the one for which `encode_delta` gave `delta`. Raise WireError if it is no delta of it."""
     if not delta.startswith(_MARK):
         chunk[:] = apply_deflate_delta(bytes(chunk), delta)
         return

@@ -17,7 +17,7 @@ import pandas as pd
 import pytest
 from transformers import AutoTokenizer
 
-from gvm_stream.api.inputs import data_source, reward_keys
+from gvm_stream.api.inputs import data_source
 from gvm_stream.config import DataSection, VerifierSection
 from gvm_stream.data.rows.prompt import read_prompt
 from gvm_stream.data.sources import read_rows
@@ -27,6 +27,7 @@ from gvm_stream.verify.reward_function import call, forget_functions
 from gvm_stream.verify.rules import judge
 from gvm_stream.verify.verdict import VerifyItem
 from tests.support import ROOT
+from tests.support.reward_keys import reward_keys
 
 MODULE = """
 import types

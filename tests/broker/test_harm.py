@@ -62,6 +62,7 @@ def test_the_cause_follows_from_the_figures(keys, cause):
 def test_the_best_model_is_a_checkpoint_only_if_that_beats_the_start():
     assert "checkpoints/best in the run directory, from batch 10, with 0.700" in harm(record_of(50, 70, 20))
     assert "the one that the run began with" in harm(record_of(50, 40, 20))
+    assert "the one that the run began with" in harm(record_of(50, 52, 20))  # within its interval
 
 
 def test_a_recovery_or_another_reward_ends_the_notice():

@@ -111,11 +111,13 @@ def test_run_and_the_separate_allocator_end_with_the_same_short_summary(capsys, 
     assert (capsys.readouterr().out, caplog.messages) == ("", [text.strip()])
 
 
-@pytest.mark.parametrize(("step", "shown"), [(10, ["0.700"]), (20, ["0.600"]), (30, []), (40, [])])
-def test_the_summary_gives_the_score_of_the_best_model_that_is_kept(capsys, tmp_path, step, shown) -> None:
+@pytest.mark.parametrize(("step", "shown"), [(10, ["0.700"]), (20, []), (30, []), (40, [])])
+def test_the_summary_gives_the_score_of_the_best_model_that_is_kept_if_it_is_clearly_better(
+    capsys, tmp_path, step, shown
+) -> None:
     (best := tmp_path / "checkpoints" / "best").mkdir(parents=True)
     (best / "state.json").write_text(f'{{"step": {step}}}')
-    rows = [eval_row(10 * n, score) for n, score in enumerate((0.5, 0.7, 0.6, 0.45, 0.4))]
+    rows = [eval_row(10 * n, score) for n, score in enumerate((0.5, 0.7, 0.52, 0.45, 0.4))]
     plain().summary(report(Record(steps=[step_row(n) for n in range(40)], evaluations=rows)), tmp_path)
     assert re.findall(r"^best model .* \(([\d.]+), where", capsys.readouterr().out, re.MULTILINE) == shown
 

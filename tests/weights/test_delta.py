@@ -11,10 +11,15 @@ from hypothesis import strategies as st
 
 from gvm_stream.errors import WireError
 from gvm_stream.weights.deflate_delta import apply_deflate_delta, encode_deflate_delta
-from gvm_stream.weights.delta import CHUNK_BYTES, apply_delta, encode_delta
+from gvm_stream.weights.delta import CHUNK_BYTES, encode_delta, patch
 from gvm_stream.weights.files import published_path
 from gvm_stream.weights.server import answer
 from gvm_stream.wire.weight_messages import ChunkRequest
+
+
+def apply_delta(old, delta):
+    patch(chunk := bytearray(old), delta)
+    return bytes(chunk)
 
 
 @given(st.binary(min_size=64, max_size=64), st.dictionaries(st.integers(0, 31), st.integers(0, 0xFFFF), max_size=8))

@@ -1,4 +1,4 @@
-"""Draw the README's picture: greedy held-out accuracy over generated tokens, for the default and GRPO on `noisy`.
+"""Draw the README's picture: greedy held-out accuracy over generated tokens, of the default and GRPO on `instructions`.
 
 python -m benchmarks.quality.long_races.curves KEEP/results.jsonl docs/images/accuracy.png
 """
@@ -11,12 +11,12 @@ from pathlib import Path
 import numpy as np
 from matplotlib.figure import Figure
 
-from benchmarks.quality.long_races import lag
 from benchmarks.quality.long_races.results import Runs, read
+from benchmarks.quality.long_races.savings import INSTRUCTIONS
 from gvm_stream.allocator.arrays import Floats
 from gvm_stream.commands.compare.intervals import mean_interval
 
-TOKENS = np.linspace(0, lag.TOKENS, 6)
+TOKENS = np.array([0, 20_000, 40_000, INSTRUCTIONS.baseline[0]])
 LINES = {"default": ("gvm-stream's default", "#1d6fb8", "o"), "grpo": ("GRPO, groups of 8", "#c2571a", "s")}
 
 
@@ -29,17 +29,12 @@ def accuracies(start: float, runs: Runs) -> Floats:
 def curves(results: Path) -> dict[str, Floats]:
     """Return the mean accuracy of each arm and half its 95 % interval, [2, TOKENS]."""
     found = read(results)
-    start = found[lag.TASK, "proof", 0, "start"][lag.START.seed]["greedy"]
-    by_seed = {name: accuracies(start, arm.runs(found)) for name, arm in lag.one_gpu().items()}
+    race = INSTRUCTIONS
+    arms = {"default": race.arms["default"][-1], "grpo": race.baseline}
+    by_seed = {name: accuracies(race.start(found), race.runs(found, arm)) for name, arm in arms.items()}
     return {
         name: np.transpose([[*mean_interval(at).values()] for at in one.T.tolist()]) for name, one in by_seed.items()
     }
-
-
-def share_of_tokens(results: Path) -> float:
-    """Return the share of the tokens after which the default's mean accuracy reaches GRPO's final one."""
-    default, grpo = (mean for mean, _ in curves(results).values())
-    return float(np.interp(grpo[-1], np.maximum.accumulate(default), TOKENS / TOKENS[-1], right=np.nan))
 
 
 def draw(results: Path, picture: Path) -> None:
@@ -50,7 +45,6 @@ def draw(results: Path, picture: Path) -> None:
         axes.fill_between(TOKENS / 1000, mean - half, mean + half, color=color, alpha=0.15, linewidth=0)
         axes.plot(TOKENS / 1000, mean, color=color, marker=marker, markersize=4, label=label)
         print(name, *(f"{one:.3f} ± {width:.3f}" for one, width in zip(mean, half, strict=True)), sep=" | ")
-    print(f"the default reaches GRPO's final accuracy after {100 * share_of_tokens(results):.0f} % of the tokens")
     axes.set(xlabel="generated tokens, in thousands", ylabel="greedy held-out accuracy")
     axes.spines[["top", "right"]].set_visible(False)
     axes.legend(loc="upper left", frameon=False)

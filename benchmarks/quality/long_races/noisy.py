@@ -41,8 +41,3 @@ def with_dead_prompts(rows: list[Row]) -> list[Row]:
     easy, hard = ([row for row in rows if bool(row["hard_steps"]) == wanted] for wanted in (False, True))
     pool = easy[:solved] + [row | {"answer": "none"} for row in hard[:hopeless]] + hard[hopeless : POOL - solved]
     return random.Random(0).sample(pool, POOL)
-
-
-def without_dead_prompts(rows: list[Row]) -> list[Row]:
-    """Return the prompts of that pool that an oracle would keep."""
-    return [row for row in with_dead_prompts(rows) if row["hard_steps"] and row["answer"] != "none"]

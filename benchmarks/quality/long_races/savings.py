@@ -1,4 +1,4 @@
-"""What the untuned default needs to reach the final accuracy of the untuned GRPO, in tokens and in time.
+"""What the untuned default needs to reach the final accuracy of GRPO, in tokens and in time.
 
 python -m benchmarks.quality.long_races.savings > QUEUE
 python -m benchmarks.quality.long_races.savings --table KEEP/results.jsonl
@@ -11,50 +11,86 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from benchmarks.quality.long_races import lag
+from benchmarks.quality.long_races.gpu_keys import chosen
 from benchmarks.quality.long_races.gpu_seconds import rates
-from benchmarks.quality.long_races.results import Arms, Runs, interval, lead, mean, read, saving
+from benchmarks.quality.long_races.results import Arms, Runs, Saving, interval, lead, mean, read, saving
 from benchmarks.quality.long_races.table import GPU, markdown, on_gpu, ratio
 from benchmarks.quality.long_races.trial import GRPO, UNTUNED, Trial
 
-SEEDS = range(211, 214)
 COSTS = {"tokens": "Tokens", "seconds": "CPU time", "gpu_seconds": "Calculated GPU time"}
 CURVE = "learner.checkpoint_every=11 learner.keep_checkpoints=0"
 """Keys with which the runner evaluates a run on its way. They stand in for smaller budgets where runs are long."""
+TUNING_SEED, TRL_RATES = 201, ("2e-4", "4e-4", "8e-4")
+TRL = {"noisy": "trl learning_rate={} max_steps=150 num_generations=8", "arithmetic": "trl learning_rate={}"}
+BEST_RATE = "4e-4"
+"""The best of `TRL_RATES` on both tasks."""
+
+Arm = tuple[int, str]
+"""A budget in tokens, and the `Trial.arm`."""
 
 
 class Race(NamedTuple):
+    name: str
     task: str
-    budgets: tuple[int, ...]
-    """Budgets of the default in tokens, in rising order. GRPO has the last."""
-    keys: str
-    """The keys of all arms."""
-    defaults: dict[str, str]
-    """The further keys of the default's arms, by their names."""
+    against: str
+    baseline: Arm
+    arms: dict[str, list[Arm]]
+    """Our arms by their names, each with rising budgets."""
+    seeds: range = range(211, 214)
 
-    def arms(self) -> dict[str, list[tuple[int, str]]]:
-        own = {name: [(n, f"{self.keys} {keys}".strip()) for n in self.budgets] for name, keys in self.defaults.items()}
-        return {"grpo": [(self.budgets[-1], f"{self.keys} {GRPO}")], **own}
+    def runs(self, found: Arms, arm: Arm) -> Runs:
+        return {seed: found[self.task, "proof", *arm][seed] for seed in self.seeds}
 
-    def runs(self, found: Arms) -> dict[str, list[Runs]]:
-        return {name: [found[self.task, "proof", *one] for one in arm] for name, arm in self.arms().items()}
+    def start(self, found: Arms) -> float:
+        return mean(found[self.task, "proof", 0, "start"], "greedy")
+
+    def saving(self, found: Arms, name: str, cost: str) -> Saving:
+        points = [point for arm in self.arms[name] for point in with_checkpoints(self.runs(found, arm))]
+        return saving(self.start(found), points, self.runs(found, self.baseline), cost)
+
+
+INSTRUCTIONS = Race(
+    "instructions",
+    "instructions",
+    "GRPO",
+    (50_000, f"{UNTUNED} {GRPO} {CURVE}"),
+    {"default": [(50_000, f"{UNTUNED} {CURVE}")]},
+    range(221, 224),
+)
 
 
 def races() -> list[Race]:
     """A tiny model's learner waits for its engine, so its default subsamples only if it is given a GPU's costs."""
     as_on_gpu = f"allocation.options.training_cost={rates()['trained_tokens'] / rates()['tokens']:.1f}"
-    small, budgets = {"default": "", "default, GPU's costs": as_on_gpu}, (lag.TOKENS // 2, lag.TOKENS)
+
+    def at(keys: str, budgets: tuple[int, ...] = (125_000, 250_000)) -> list[Arm]:
+        return [(tokens, keys) for tokens in budgets]
+
+    def against_grpo(name: str, task: str, keys: str) -> Race:
+        arms = {"default": at(keys), "default, GPU's costs": at(f"{keys} {as_on_gpu}")}
+        return Race(name, task, "GRPO", (250_000, f"{keys} {GRPO}"), arms)
+
+    def against_trl(task: str, arms: dict[str, list[Arm]]) -> Race:
+        return Race(task, task, "TRL", (0, TRL[task].format(BEST_RATE)), arms)
+
+    inside = f'{TRL["noisy"].format(BEST_RATE)} allocation="adaptive"'
     return [
-        Race("instructions", (50_000,), UNTUNED, {"default": CURVE}),
-        Race("noisy", budgets, UNTUNED, small),
-        Race("noisy_dead", budgets, lag.chosen(1), small),
+        INSTRUCTIONS,
+        against_grpo("noisy", "noisy", UNTUNED),
+        against_grpo("noisy, lag 8", "noisy", chosen(64))._replace(arms={"default": at(chosen(64), (250_000,))}),
+        against_grpo("noisy_dead", "noisy_dead", chosen(1)),
+        against_trl("noisy", {"default": at(UNTUNED), "allocator inside TRL": at(inside, (250_000, 480_000))}),
+        against_trl("arithmetic", {"default": at(UNTUNED, (170_000, 260_000))}),
     ]
 
 
-def trials() -> Iterator[Trial]:
+def trials() -> list[Trial]:
+    found = [Trial(task, TUNING_SEED, 0, arm.format(rate)) for task, arm in TRL.items() for rate in TRL_RATES]
     for race in races():
-        yield lag.START._replace(task=race.task)
-        yield from (Trial(race.task, seed, *one) for seed in SEEDS for arm in race.arms().values() for one in arm)
+        arms = [race.baseline, *(arm for budgets in race.arms.values() for arm in budgets)]
+        found += [Trial(race.task, TUNING_SEED, 0, "start")]
+        found += [Trial(race.task, seed, *arm) for seed in race.seeds for arm in arms]
+    return [*dict.fromkeys(found)]
 
 
 def with_checkpoints(runs: Runs) -> list[Runs]:
@@ -68,29 +104,28 @@ def with_checkpoints(runs: Runs) -> list[Runs]:
 
 
 def headline(results: Path) -> str:
-    def rows(found: Arms) -> Iterator[list[str]]:
-        for race in races():
-            start, arms = mean(found[race.task, "proof", 0, "start"], "greedy"), race.runs(found)
-            (grpo,) = arms.pop("grpo")
-            for name, budgets in arms.items():
-                points = [point for runs in budgets for point in with_checkpoints(runs)]
-                yield [race.task, name, *(ratio(saving(start, points, grpo, cost)) for cost in COSTS)]
-
-    return markdown(("Task", "Arm", *(f"{name}, GRPO ÷ ours" for name in COSTS.values())), rows(read(results)))
+    found = read(results)
+    rows = (
+        [race.name, race.against, name, *(ratio(race.saving(found, name, cost)) for cost in COSTS)]
+        for race in races()
+        for name in race.arms
+    )
+    return markdown(("Task", "Against", "Arm", *COSTS.values()), rows)
 
 
 def table(results: Path) -> str:
     def rows(found: Arms) -> Iterator[list[str]]:
         for race in races():
-            (grpo,) = (arms := race.runs(found))["grpo"]
-            for name, runs in ((name, runs) for name, budgets in arms.items() for runs in budgets):
+            baseline = race.runs(found, race.baseline)
+            own = ((name, race.runs(found, arm)) for name, budgets in race.arms.items() for arm in budgets)
+            for name, runs in ((race.against, baseline), *own):
                 counts = (mean(runs, key) / 1000 for key in ("tokens", "trained_tokens"))
                 costs = (f"{cost:.0f}" for cost in (*counts, mean(runs, "seconds")))
                 greedy = interval([run["greedy"] for run in runs.values()])
-                yield [race.task, name, *costs, on_gpu(runs), greedy, "" if runs is grpo else lead(runs, grpo)]
+                yield [race.name, name, *costs, on_gpu(runs), greedy, "" if runs is baseline else lead(runs, baseline)]
 
     costs = "Thousand generated tokens", "Thousand trained tokens", "CPU seconds", GPU
-    return markdown(("Task", "Arm", *costs, "Greedy", "Lead over GRPO"), rows(read(results)))
+    return markdown(("Task", "Arm", *costs, "Greedy", "Lead"), rows(read(results)))
 
 
 def main() -> None:

@@ -14,7 +14,7 @@ from benchmarks.common import tasks as real
 from benchmarks.common.sources import Row
 from benchmarks.quality.long_races import instructions
 from benchmarks.quality.long_races.noisy import warm_up as with_words
-from benchmarks.quality.long_races.noisy import with_dead_prompts, without_dead_prompts
+from benchmarks.quality.long_races.noisy import with_dead_prompts
 from benchmarks.quality.long_races.rewards import same_result, same_text
 from benchmarks.quality.long_races.skills import WARM_UP_STEPS, warm_up_rows
 from benchmarks.quality.long_races.supervised import cut_and_warmed_up
@@ -62,22 +62,11 @@ def calls(folder: Path) -> Splits:
 
 
 def spans(folder: Path) -> Splits:
-    """Return the questions of `slots` without instruction and examples."""
-    return _by_request(folder, "{slot}: {request}", "{span}")
-
-
-def roles(folder: Path) -> Splits:
-    """Return the reverse of `spans`: which slot a span of the request fills."""
-    return _by_request(folder, "{request}: {span}", "{slot}")
-
-
-def _by_request(folder: Path, *templates: str) -> Splits:
-    """Return rows by the templates of prompt and answer. No request is in two splits."""
+    """Return the questions of `slots` without instruction and examples. No request is in two splits."""
     tenths: list[dict[str, Row]] = [{} for _ in range(10)]
     for row in sources.slots(folder).train:
         request = row["prompt"].split("\n")[0].removeprefix("Request: ").strip('"')
-        fields = {"request": request, "slot": row["slot"].replace("_", " "), "span": row["answer"]}
-        prompt, answer = (template.format_map(fields) for template in templates)
+        prompt, answer = f"{row['slot'].replace('_', ' ')}: {request}", row["answer"]
         short = {"prompt": prompt, "answer": answer, "solution": f" {answer}", "kind": row["slot"]}
         tenths[zlib.crc32(request.encode()) % 10][prompt] = short
     tuning, proof, warm_up, *train = ([*rows.values()] for rows in tenths)
@@ -125,11 +114,9 @@ NOISY = Task(noisy, same_result, 110, ARITHMETIC_MODEL, with_words, sampled_prom
 SKILLS_WARM_UP = partial(cut_and_warmed_up, steps=WARM_UP_STEPS)
 TASKS = {
     "spans": SPANS,
-    "roles": Task(roles, same_text, 6, warm_up=partial(cut_and_warmed_up, steps=55), pool=first(12_000)),
     "arithmetic": Task(arithmetic, same_result, 80, ARITHMETIC_MODEL),
     "noisy": NOISY,
     "noisy_dead": NOISY._replace(pool=with_dead_prompts),
-    "noisy_alive": NOISY._replace(pool=without_dead_prompts),
     "skills": Task(skills, instructions.follows, 32, warm_up=SKILLS_WARM_UP, sampled_prompts=120),
     "instructions": Task(constraints, instructions.follows, 48, real.MODEL, sampled_prompts=24),
     "slots": Task(slots, SLOTS.reward, SLOTS.max_tokens, real.MODEL, sampled_prompts=64),

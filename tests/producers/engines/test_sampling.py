@@ -7,8 +7,12 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gvm_stream.producers.engines.transformers.sampling import sample_tokens
+from gvm_stream.producers.engines.transformers.sampling import draw_tokens
 from tests.support.effort import effort
+
+
+def sample_tokens(logits, temperature, generator, top_p=None):
+    return [one[:, 0] for one in draw_tokens(logits, temperature, generator, top_p, 1)]
 
 
 @settings(max_examples=effort(5, 20))

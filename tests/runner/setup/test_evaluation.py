@@ -4,13 +4,16 @@ import json
 import random
 
 import pytest
+from msgspec.structs import replace
 
 from gvm_stream.config.file import load_config
 from gvm_stream.data.prompts import measured
+from gvm_stream.heldout_scores import paired_change
 from gvm_stream.runner.setup.decisions import decide
 from gvm_stream.runner.setup.draft import Draft
 from gvm_stream.runner.setup.evaluation import decide_evaluation
 from gvm_stream.runner.setup.workload import estimate_workload
+from gvm_stream.wording import Detail
 from tests.support.code_data import prepared
 from tests.support.init_command import MODEL
 
@@ -36,16 +39,36 @@ def share(keys, steps, sets=(5000,), batch=64):
     return rollouts / (rollouts + steps * batch)
 
 
-def test_evaluations_take_about_a_tenth_of_any_run_that_is_long_enough():
+def test_the_ends_get_their_prompts_before_a_curve_gets_any_and_all_stay_near_a_quarter():
     rng = random.Random(0)
-    for _ in range(25):
+    for _ in range(40):
         steps, batch = int(30 * 50 ** rng.random()), rng.choice([64, 128, 256])
-        sets = [rng.randint(600, 5000) for _ in range(rng.randint(1, 3))]
+        sets = [int(100 * 50 ** rng.random()) for _ in range(rng.randint(1, 3))]
         keys = chosen(f"run.steps={steps}", sets=sets, batch=batch)
-        assert 0.07 < share(keys, steps, sets, batch) < 0.13, (steps, batch, sets)
+        assert share(keys, steps, sets, batch) < 0.3, (steps, batch, sets)
+        if sum(min(size, keys.prompts) for size in sets) < min(sum(sets), 1024):
+            assert keys.every_steps >= steps
+            assert share(replace(keys, prompts=2 * keys.prompts), steps, sets, batch) > 0.25
 
 
-def test_given_keys_hold_and_the_others_exceed_a_tenth_only_at_their_cheapest():
+@pytest.mark.parametrize(("steps", "batch", "held_out", "evaluated"), [(30, 64, 180, 180), (100, 256, 1319, 1024)])
+def test_the_runs_of_the_readme_can_tell_whether_they_learned(steps, batch, held_out, evaluated):
+    draft = drafted(f"run.steps={steps}", sets=[held_out], batch=batch)
+    assert min(draft.config().eval.prompts, held_out) == evaluated
+    assert all(isinstance(note, Detail) for note in draft.notes)
+
+
+def test_a_short_run_names_the_margin_that_it_gets_and_the_key_for_a_smaller_one():
+    (note,) = drafted("run.steps=30", sets=[1319]).notes
+    assert not isinstance(note, Detail)
+    assert "128 of the 1,319" in note
+    assert note.endswith("± 0.09 on the change in accuracy; eval.prompts = 1024 gives ± 0.03.")
+    before = {str(n): float(n % 8 == 0) for n in range(128)}  # a quarter of the verdicts change
+    change = paired_change(before, {str(n): float(n % 8 == 1) for n in range(128)})
+    assert change["high"] == pytest.approx(0.09, abs=0.005)
+
+
+def test_given_keys_hold_and_the_others_exceed_a_quarter_only_at_their_cheapest():
     rng = random.Random(1)
     values = {"prompts": [3, 100, 900], "samples": [1, 2, 8], "every_steps": [0, 1, 30], "curve_samples": [1, 2]}
     for _ in range(50):
@@ -53,7 +76,7 @@ def test_given_keys_hold_and_the_others_exceed_a_tenth_only_at_their_cheapest():
         steps, sets = int(2000 ** rng.random()), [int(3000 ** rng.random()) for _ in range(rng.randint(1, 3))]
         keys = chosen(f"run.steps={steps}", *(f"eval.{key}={value}" for key, value in given.items()), sets=sets)
         assert {key: getattr(keys, key) for key in given} == given
-        if share(keys, steps, sets) > 0.15:
+        if share(keys, steps, sets) > 0.33:
             assert (keys.prompts, keys.samples) == (given.get("prompts", 32), given.get("samples", 1)), (steps, given)
             assert "every_steps" in given or keys.every_steps >= steps / (1 + ("curve_samples" in given))
 
@@ -68,7 +91,8 @@ def test_a_short_run_gets_the_floor_and_an_interval_that_suits_its_extension():
 def test_a_longer_run_gets_more_prompts_and_more_points():
     short, long = chosen("run.steps=100"), chosen("run.steps=2000")
     assert long.prompts > short.prompts
-    assert 2000 / long.every_steps > 100 / short.every_steps >= 4
+    assert short.every_steps >= 100
+    assert 2000 / long.every_steps >= 10
 
 
 @pytest.mark.parametrize(
@@ -83,11 +107,11 @@ def test_another_budget_counts_as_the_batches_that_it_allows(budget):
 @pytest.mark.parametrize("key", ["run.target_accuracy=0.9", "eval.curve_samples=2"])
 def test_what_needs_an_evaluation_during_training_gets_one(key):
     assert chosen("run.steps=4", key).every_steps == 2
-    assert 0.07 < share(chosen(key), 100) < 0.13
+    assert chosen(key).every_steps <= 50
 
 
 def test_long_prompts_of_large_groups_are_evaluated_less_often_on_the_same_sample():
-    short, long = chosen(), chosen(prompt_tokens=1000, group=8)
+    short, long = chosen("run.steps=1000"), chosen("run.steps=1000", prompt_tokens=1000, group=8)
     assert long.prompts == short.prompts
     assert long.every_steps > 2 * short.every_steps
 

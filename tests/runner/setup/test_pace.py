@@ -4,6 +4,7 @@ import shutil
 
 import pytest
 
+from gvm_stream.config.recipe_forms import CURRENT_FORM
 from gvm_stream.display import terminal
 from gvm_stream.runner import forecast
 from gvm_stream.runner.gpus.fitting import changed
@@ -68,10 +69,29 @@ def test_a_thinking_model_is_told_how_to_be_faster_and_is_not_decoded_greedily(t
     monkeypatch.setattr(forecast, "shape_of", lambda _: QWEN["3B"])
     with machine("24 GB", 1, "3B") as gpus:
         config = drafted(gpus, "vllm", f"model.path={model}", "sampling.max_tokens=4608", *given).config()
-    first, second = forecast.forecast(config, gpus)
+    first, *advice = forecast.forecast(config, gpus)
     assert first.startswith("Calculated, not measured: about ")
     assert "hours if responses average 1,152 tokens" in first
-    assert ("enable_thinking = false" if thinks else "sampling.max_tokens = 2304") in second
+    assert ["enable_thinking = false" in one for one in advice] == [True] * thinks
+
+
+@pytest.mark.parametrize("card", ["T4", "24 GB", "80 GB"])
+def test_gsm8k_is_forecast_for_its_real_lengths_without_advice_to_truncate_them(card, monkeypatch):
+    monkeypatch.setattr(forecast, "shape_of", lambda _: QWEN["0.5B"])
+    with machine(card, 1, "0.5B") as gpus:
+        config = drafted(gpus, "vllm", "sampling.max_tokens=512", f"run.recipe={CURRENT_FORM}").config()
+    said = " ".join(forecast.forecast(config, gpus))
+    assert "responses average 300 tokens" in said
+    assert "max_tokens" not in said
+    assert config.allocation.max_lag - config.learner.publish_every <= 3
+
+
+def test_the_forecast_allows_for_subsampling():
+    with machine("24 GB", 1, "0.5B") as gpus:
+        config = drafted(gpus, "vllm", f"run.recipe={CURRENT_FORM}").config()
+    whole = changed(config, {"allocation.options": {"training_cost": 0}})
+    own, longer = (forecast.RunLength.of(one, QWEN["0.5B"], gpus).seconds for one in (config, whole))
+    assert 0.6 < own / longer < 0.9
 
 
 def test_the_size_that_is_found_without_torch_is_that_of_the_model():

@@ -5,7 +5,6 @@ import asyncio
 import pytest
 from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
-from gvm_stream.api.inputs import reward_keys
 from gvm_stream.config import VerifierSection
 from gvm_stream.config.file import parse_config
 from gvm_stream.config.judges import RewardModelSection
@@ -18,6 +17,7 @@ from gvm_stream.verify.parts.reward_models import Batched
 from gvm_stream.verify.reward_function import with_prompt
 from gvm_stream.verify.verdict import VerifyItem
 from tests.support.classifiers import BASE, save_classifier
+from tests.support.reward_keys import reward_keys
 
 CHAT = with_prompt("", [{"role": "system", "content": "9"}, {"role": "user", "content": "1+2="}])
 ITEMS = [VerifyItem(answer="", question="1+2=", columns=CHAT, response="3" * size) for size in range(1, 9)]

@@ -6,14 +6,6 @@ import torch
 from torch import Tensor
 
 
-def sample_tokens(
-    logits: Tensor, temperature: Tensor, generator: torch.Generator, top_p: Tensor | None = None
-) -> tuple[Tensor, Tensor]:
-    """Return one token of `draw_tokens` for every row, and its log-prob, [n] each."""
-    tokens, logprobs = draw_tokens(logits, temperature, generator, top_p, 1)
-    return tokens[:, 0], logprobs[:, 0]
-
-
 def draw_tokens(
     logits: Tensor, temperature: Tensor, generator: torch.Generator, top_p: Tensor | None, draws: int
 ) -> tuple[Tensor, Tensor]:

@@ -1,0 +1,7 @@
+"""The keys of [verifier] that `train` makes of a reward."""
+
+from gvm_stream.api.inputs import saved_reward, weighted_parts
+
+
+def reward_keys(reward, path):
+    return saved_reward(weighted_parts(reward), path)[0]
