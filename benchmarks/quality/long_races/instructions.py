@@ -58,8 +58,6 @@ CONSTRAINTS: dict[str, tuple[str, Callable[[str, str, str], bool]]] = {
     "capitals": ("Use only capital letters.", lambda text, *_: text == text.upper()),
 }
 """What each kind asks for, and its check of a response, given the two words of the prompt."""
-HARD = "capitals", "exclaim", "last", "lowercase", "number", "quoted"
-"""The kinds that SmolLM2-135M-Instruct seldom gets right before training."""
 
 
 def rows(topics: Sequence[str], pool: Sequence[str], count: int, seed: int) -> list[Row]:

@@ -111,7 +111,7 @@ def test_what_needs_an_evaluation_during_training_gets_one(key):
 
 
 def test_long_prompts_of_large_groups_are_evaluated_less_often_on_the_same_sample():
-    short, long = chosen("run.steps=1000"), chosen("run.steps=1000", prompt_tokens=1000, group=8)
+    short, long = chosen("run.steps=2000"), chosen("run.steps=2000", prompt_tokens=1000, group=8)
     assert long.prompts == short.prompts
     assert long.every_steps > 2 * short.every_steps
 
