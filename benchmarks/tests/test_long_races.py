@@ -9,23 +9,19 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from benchmarks.quality.long_races import curves, inside_trl, lag, noisy, real_text, savings, trl_race, untuned
+from benchmarks.quality.long_races import curves, noisy, savings
 from benchmarks.quality.long_races.gpu_seconds import rates
-from benchmarks.quality.long_races.results import saving
+from benchmarks.quality.long_races.results import read, saving
 from benchmarks.quality.long_races.table import ratio
 from benchmarks.quality.long_races.tasks import TASKS
 
 ROOT = Path(__file__).parents[2]
-RACES = ROOT / "benchmarks/results/races.jsonl"
+RACES = ROOT / "benchmarks/results/savings.jsonl"
 MANUAL = (ROOT / "docs/results.md").read_text()
 
 
 def runs(tokens, *accuracies):
     return {seed: {"tokens": tokens, "greedy": accuracy} for seed, accuracy in enumerate(accuracies)}
-
-
-def unrecorded(trials):
-    return set(map(str, trials)) - {json.loads(line)["trial"] for line in RACES.read_text().splitlines()}
 
 
 @pytest.mark.parametrize(("target", "shown"), [(0.4, "12.0"), (0.55, "4.0"), (0.7, "< 3.0")])
@@ -47,28 +43,17 @@ def test_a_saving_has_no_upper_bound_if_the_baseline_may_not_have_learned():
     assert ratio(saving(0.3, [runs(100, 0.5, 0.5)], runs(200, 0.3, 0.5), "tokens")) == "4.0 (< 2.0 to ∞)"
 
 
-def test_trl_gets_further_seeds_at_its_best_learning_rate_once_all_three_are_tried(tmp_path):
-    race, path = trl_race.RACES[0], tmp_path / "results.jsonl"
+def test_trl_races_at_its_best_learning_rate():
+    def scores(rate):
+        run = read(RACES)["noisy", "proof", 0, savings.TRL.format(rate)][savings.TUNING_SEED]
+        return run["greedy"], run["sampled"]
 
-    def further():
-        return [(t.seed, t.arm) for t in trl_race.Results(path).queue() if t.trainer == "trl" and t.seed > 201]
-
-    arms = [race.trl(rate)[1] for rate in race.learning_rates]
-    for arm, greedy in zip(arms, (0.3, 0.5, 0.4), strict=True):
-        assert further() == []
-        with path.open("a") as file:
-            print(json.dumps({"trial": f"{race.task} 201 0 {arm}", "greedy": greedy}), file=file)
-    assert further() == [(202, arms[1]), (203, arms[1])]
-
-
-def test_the_manual_has_recorded_runs_with_the_settings_that_init_chooses_today():
-    assert not unrecorded(lag.queue())
-    assert f"\n\n{lag.table(RACES)}\n\n" in MANUAL
+    assert max(savings.TRL_RATES, key=scores) == savings.BEST_RATE
 
 
 def test_a_curve_goes_from_the_start_through_the_checkpoints_to_the_final_weights():
-    run = {"curve": [[100_000, 0.4]], "tokens": 300_000, "greedy": 0.8}
-    assert curves.accuracies(0.2, {201: run}) == pytest.approx(np.array([[0.2, 0.3, 0.4, 0.5, 0.6, 0.7]]))
+    run = {"curve": [[10_000, 0.4]], "tokens": 60_000, "greedy": 0.9}
+    assert curves.accuracies(0.2, {201: run}) == pytest.approx(np.array([[0.2, 0.5, 0.7, 0.8]]))
 
 
 def test_the_readme_describes_the_picture_of_the_recorded_runs(tmp_path):
@@ -77,7 +62,16 @@ def test_the_readme_describes_the_picture_of_the_recorded_runs(tmp_path):
     (description,) = re.findall(r"!\[(.*)\]\(docs/images/accuracy.png\)", (ROOT / "README.md").read_text())
     default, grpo = (mean for mean, _ in curves.curves(RACES).values())
     assert re.findall(r"0\.\d+", description) == [f"{one:.2f}" for one in (default[0], default[-1], grpo[-1])]
-    assert f"after {100 * curves.share_of_tokens(RACES):.0f} % of the tokens" in MANUAL
+
+
+def test_the_readme_has_the_savings_of_the_recorded_runs():
+    def shown(race, name, cost):
+        times = race.saving(read(RACES), name, cost).times or 0
+        return f"{100 * (1 - 1 / times):.0f} %" if times >= 1.05 else "nothing"
+
+    arms = [(race, name) for race in savings.races() for name in race.arms if name != savings.ON_GPU]
+    cells = re.findall(r"\| (nothing|\d+ %) \| (nothing|\d+ %) \|", (ROOT / "README.md").read_text())
+    assert cells == [(shown(*arm, "tokens"), shown(*arm, "seconds")) for arm in arms]
 
 
 def test_random_words_stand_before_every_step_and_leave_the_answer_alone():
@@ -94,23 +88,10 @@ def test_three_fifths_of_the_second_pool_are_solved_or_hopeless(tmp_path):
     assert dead.proof == whole.proof
 
 
-def test_the_manual_has_the_recorded_runs_on_other_tasks():
-    assert f"\n\n{untuned.table(RACES.with_stem('untuned'))}\n\n" in MANUAL
-
-
-def test_the_manual_has_the_recorded_runs_on_free_text():
-    results = RACES.with_stem("real_text")
-    recorded = [json.loads(line)["trial"] for line in results.read_text().splitlines()]
-    assert recorded == [*map(str, real_text.trials() + real_text.step_trials())]
-    assert f"\n\n{real_text.table(results)}\n\n" in MANUAL
-    assert f"\n\n{real_text.step_table(results)}\n\n" in MANUAL
-
-
 def test_the_manual_has_the_recorded_savings_and_the_rates_of_the_described_gpu():
-    results = RACES.with_stem("savings")
-    assert [json.loads(line)["trial"] for line in results.read_text().splitlines()] == [*map(str, savings.trials())]
-    assert f"\n\n{savings.headline(results)}\n\n" in MANUAL
-    assert f"\n\n{savings.table(results)}\n\n" in MANUAL
+    assert [json.loads(line)["trial"] for line in RACES.read_text().splitlines()] == [*map(str, savings.trials())]
+    assert f"\n\n{savings.headline(RACES)}\n\n" in MANUAL
+    assert f"\n\n{savings.table(RACES)}\n\n" in MANUAL
     method = (ROOT / "benchmarks/README.md").read_text()
     assert all(f"{1e6 * rate:.0f} µs" in method for rate in rates().values())
 
@@ -119,14 +100,3 @@ def test_checkpoints_stand_for_smaller_budgets_with_their_share_of_the_costs():
     run = {"curve": [[25, 0.4]], "tokens": 100, "seconds": 8, "gpu_seconds": 2, "greedy": 0.5}
     early = {"greedy": 0.4, "tokens": 25, "seconds": 2, "gpu_seconds": 0.5}
     assert savings.with_checkpoints({1: run}) == [{1: early}, {1: run}]
-
-
-def test_the_manual_has_the_recorded_runs_inside_trl():
-    assert f"\n\n{inside_trl.Results(RACES.with_stem('inside_trl')).table()}\n\n" in MANUAL
-
-
-def test_the_manual_has_the_recorded_runs_against_trl():
-    results = trl_race.Results(RACES)
-    assert not unrecorded(results.queue())
-    assert results.table() in MANUAL
-    assert results.headline() in MANUAL

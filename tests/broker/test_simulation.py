@@ -8,7 +8,7 @@ from itertools import product
 
 import pytest
 
-from gvm_stream.broker import broker, roster
+from gvm_stream.broker import broker, roster, run_state
 from gvm_stream.broker.history.record import Record
 from gvm_stream.broker.history.rows import EvalRow
 from gvm_stream.broker.producer_side import ProducerSide
@@ -46,7 +46,7 @@ def test_many_batches_with_slow_publishing_and_outages_lose_nothing_and_keep_the
     ("owner", "name", "planted", "fault", "found"),
     [
         (RunState, "lag", lambda self, version, step: max(0, step - version), "outage", "stale rollouts"),
-        (RunState, "_outdates_evaluation", lambda self, new: False, "kill_learner", "of other weights|not evaluated"),
+        (run_state, "outdates_evaluation", lambda state, new: False, "kill_learner", "of other weights|not evaluated"),
         (Record, "supersede", lambda self: None, "change_settings", "best is of another batch"),
         (EvalRow, "valid", property(lambda self: self.samples > 0), "kill_producer", "best is of another batch"),
         (ProducerSide, "_repeat", lambda self, now: None, "lose_messages", "no progress|left behind|best"),

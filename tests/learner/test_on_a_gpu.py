@@ -13,7 +13,7 @@ import torch
 from safetensors.torch import load_file
 
 from gvm_stream.config.file import parse_config
-from gvm_stream.learner import forward_backward, gradient_noise, main, publisher
+from gvm_stream.learner import checkpointing, forward_backward, gradient_noise, loop, publisher
 from gvm_stream.learner.checkpoint import complete_checkpoints
 from gvm_stream.learner.model import checkpoint_layers, load_model
 from gvm_stream.learner.ranks import Ranks
@@ -44,7 +44,7 @@ def live(model, folder, dtype="bfloat16", start=0, dies_at=None, **keys):
     torch.manual_seed(0)
     saved = complete_checkpoints(folder / "checkpoints")
     with closing(
-        main.Learner(config, feed.shared(), Metrics("learner"), lambda *_: None, saved, start, Ranks())
+        loop.Learner(config, feed.shared(), Metrics("learner"), lambda *_: None, saved, start, Ranks())
     ) as one:
         one.run()
     return [message.weights.checksum for message in feed.published]
@@ -85,7 +85,7 @@ def test_a_killed_learner_that_is_short_of_main_memory_publishes_the_same_files(
     model = save_family(family, tmp_path / "model")
     with emulated_cuda():
         expected = live(model, tmp_path / "whole", **keys)
-        monkeypatch.setattr(main, "available_memory", lambda: 0)
+        monkeypatch.setattr(checkpointing, "available_memory", lambda: 0)
         with pytest.raises(Killed):
             live(model, tmp_path / "run", dies_at=2, **keys)
         assert live(model, tmp_path / "run", start=2, **keys) == expected[2:]
@@ -122,12 +122,12 @@ def peak_bytes_of_main_memory(model, folder):
 
 @pytest.mark.parametrize(("available", "least", "most"), [(1 << 40, 14, 14.2), (0, 0.1, 3)])
 def test_bytes_of_main_memory_for_a_parameter(qwen, tmp_path, monkeypatch, available, least, most):
-    monkeypatch.setattr(main, "available_memory", lambda: available)
+    monkeypatch.setattr(checkpointing, "available_memory", lambda: available)
     assert least <= peak_bytes_of_main_memory(qwen, tmp_path) <= most
 
 
 def test_a_thread_that_stalls_after_a_save_holds_no_copy_during_the_next(qwen, tmp_path, monkeypatch):
-    set_result, save, began = Future.set_result, main.Saver.save, threading.Semaphore(0)
+    set_result, save, began = Future.set_result, checkpointing.Saver.save, threading.Semaphore(0)
 
     def stalling(future, result):
         set_result(future, result)
@@ -140,8 +140,8 @@ def test_a_thread_that_stalls_after_a_save_holds_no_copy_during_the_next(qwen, t
             began.release(2)
 
     monkeypatch.setattr(Future, "set_result", stalling)
-    monkeypatch.setattr(main.Saver, "save", saving)
-    monkeypatch.setattr(main, "available_memory", lambda: 1 << 40)
+    monkeypatch.setattr(checkpointing.Saver, "save", saving)
+    monkeypatch.setattr(checkpointing, "available_memory", lambda: 1 << 40)
     assert peak_bytes_of_main_memory(qwen, tmp_path) <= 14.2
 
 

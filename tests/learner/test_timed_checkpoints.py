@@ -10,7 +10,7 @@ import pytest
 
 from gvm_stream.config.file import parse_config
 from gvm_stream.files import checkpoint_folders
-from gvm_stream.learner import checkpoint, main
+from gvm_stream.learner import checkpoint, checkpointing, loop
 from gvm_stream.learner.retention import retention_notice
 from tests.support.learner_deaths import EVERY, STEPS, batches, learner
 from tests.support.scripted_feed import ScriptedFeed
@@ -24,7 +24,8 @@ pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled, u
 def run(tmp_path, batches, monkeypatch):
     def at_pace(batch_s, full=False, start=0, final=False, **keys):
         feed = ScriptedFeed(batches, start, start, final=final)
-        monkeypatch.setattr(main, "time", SimpleNamespace(monotonic=lambda: batch_s * len(feed.done)))
+        for module in (checkpointing, loop):
+            monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: batch_s * len(feed.done)))
         with closing(learner(tmp_path, feed, **keys)) as one:
             if full:
                 monkeypatch.setattr(checkpoint.shutil, "disk_usage", lambda _: SimpleNamespace(free=0))

@@ -60,8 +60,8 @@ def _both(name: str, task: str, tokens: int, rates: tuple[float, float], arm: st
 
 CASES = {
     **_both("noisy", "noisy", 250_000, (2e-4, 4e-4)),
-    **_both("noisy, 1 GPU", "noisy", 250_000, (1e-3, 2e-3), chosen(1)),
-    **_both("noisy_dead, 1 GPU", "noisy_dead", 250_000, (1e-3, 2e-3), chosen(1)),
+    **_both("noisy, 1 GPU", "noisy", 250_000, (1e-3, 2e-3), chosen()),
+    **_both("noisy_dead, 1 GPU", "noisy_dead", 250_000, (1e-3, 2e-3), chosen()),
     **_both("arithmetic", "arithmetic", 170_000, (2e-4, 4e-4)),
     **_both("spans", "spans", 25_000, (3e-5, 3e-5)),
 }

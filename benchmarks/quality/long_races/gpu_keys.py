@@ -1,4 +1,4 @@
-"""The dtype, the LoRA rank and the lag that `init` chooses for GPUs, as keys of a race on a CPU."""
+"""The dtype, the LoRA rank and the lag that `init` chooses for one GPU, as keys of a race on a CPU."""
 
 from __future__ import annotations
 
@@ -12,8 +12,6 @@ from benchmarks.speed.long_responses.simulation import PROMPTS
 from gvm_stream.config.recipe_forms import CURRENT_FORM
 from tests.support.described_cards import drafted, machine
 
-MAX_TOKENS = {1: 1024, 64: 16_384}
-"""By the number of H100s, the `sampling.max_tokens` of Qwen3-8B for which rollouts get oldest."""
 KEYS = (
     *("model.dtype", "learner.lora_rank"),
     *("allocation.max_lag", "learner.publish_every", "allocation.carry_over", "producer.kv_policy"),
@@ -24,10 +22,10 @@ SLOTS = "producer.slots=512"
 
 
 @cache
-def chosen(gpus: int) -> str:
-    """Return the untuned call with these keys as `init` chooses them for so many GPUs."""
-    with machine("80 GB", gpus, QWEN3_8B) as cards:
-        given = f"sampling.max_tokens={MAX_TOKENS[gpus]}", f"run.recipe={CURRENT_FORM}"
+def chosen() -> str:
+    """Return the untuned call with these keys as `init` chooses them for Qwen3-8B on one H100."""
+    with machine("80 GB", 1, QWEN3_8B) as cards:
+        given = "sampling.max_tokens=1024", f"run.recipe={CURRENT_FORM}"
         config = drafted(cards, "vllm", *given, prompts=PROMPTS).config()
     keys = [f"{name}={json.dumps(attrgetter(name)(config))}" for name in KEYS]
     return " ".join([UNTUNED, *keys, SLOTS])

@@ -1,4 +1,4 @@
-"""What the untuned default needs to reach the final accuracy of GRPO, in tokens and in time.
+"""What the untuned default needs to reach the final accuracy of GRPO and of TRL, in tokens and in time.
 
 python -m benchmarks.quality.long_races.savings > QUEUE
 python -m benchmarks.quality.long_races.savings --table KEEP/results.jsonl
@@ -20,17 +20,15 @@ from benchmarks.quality.long_races.trial import GRPO, UNTUNED, Trial
 COSTS = {"tokens": "Tokens", "seconds": "CPU time", "gpu_seconds": "Calculated GPU time"}
 CURVE = "learner.checkpoint_every=11 learner.keep_checkpoints=0"
 """Keys with which the runner evaluates a run on its way. They stand in for smaller budgets where runs are long."""
-TUNING_SEED, TRL_RATES = 201, ("2e-4", "4e-4", "8e-4")
-TRL = {"noisy": "trl learning_rate={} max_steps=150 num_generations=8", "arithmetic": "trl learning_rate={}"}
-BEST_RATE = "4e-4"
-"""The best of `TRL_RATES` on both tasks."""
+ON_GPU = "default, GPU's costs"
+TUNING_SEED, TRL_RATES, BEST_RATE = 201, ("2e-4", "4e-4", "8e-4"), "4e-4"
+TRL = "trl learning_rate={} max_steps=150 num_generations=8"
 
 Arm = tuple[int, str]
 """A budget in tokens, and the `Trial.arm`."""
 
 
 class Race(NamedTuple):
-    name: str
     task: str
     against: str
     baseline: Arm
@@ -51,7 +49,6 @@ class Race(NamedTuple):
 
 INSTRUCTIONS = Race(
     "instructions",
-    "instructions",
     "GRPO",
     (50_000, f"{UNTUNED} {GRPO} {CURVE}"),
     {"default": [(50_000, f"{UNTUNED} {CURVE}")]},
@@ -63,29 +60,22 @@ def races() -> list[Race]:
     """A tiny model's learner waits for its engine, so its default subsamples only if it is given a GPU's costs."""
     as_on_gpu = f"allocation.options.training_cost={rates()['trained_tokens'] / rates()['tokens']:.1f}"
 
-    def at(keys: str, budgets: tuple[int, ...] = (125_000, 250_000)) -> list[Arm]:
-        return [(tokens, keys) for tokens in budgets]
+    def at(keys: str, *thousands: int) -> list[Arm]:
+        return [(1000 * budget, keys) for budget in thousands]
 
-    def against_grpo(name: str, task: str, keys: str) -> Race:
-        arms = {"default": at(keys), "default, GPU's costs": at(f"{keys} {as_on_gpu}")}
-        return Race(name, task, "GRPO", (250_000, f"{keys} {GRPO}"), arms)
-
-    def against_trl(task: str, arms: dict[str, list[Arm]]) -> Race:
-        return Race(task, task, "TRL", (0, TRL[task].format(BEST_RATE)), arms)
-
-    inside = f'{TRL["noisy"].format(BEST_RATE)} allocation="adaptive"'
+    one_gpu, trl, noisy = chosen(), TRL.format(BEST_RATE), {"default": at(UNTUNED, 125, 250)}
+    dead = {"default": at(one_gpu, 250), ON_GPU: at(f"{one_gpu} {as_on_gpu}", 125, 250)}
+    inside = {"allocator inside TRL": at(f'{trl} allocation="adaptive"', 250, 480)}
     return [
         INSTRUCTIONS,
-        against_grpo("noisy", "noisy", UNTUNED),
-        against_grpo("noisy, lag 8", "noisy", chosen(64))._replace(arms={"default": at(chosen(64), (250_000,))}),
-        against_grpo("noisy_dead", "noisy_dead", chosen(1)),
-        against_trl("noisy", {"default": at(UNTUNED), "allocator inside TRL": at(inside, (250_000, 480_000))}),
-        against_trl("arithmetic", {"default": at(UNTUNED, (170_000, 260_000))}),
+        Race("noisy", "GRPO", (250_000, f"{UNTUNED} {GRPO}"), noisy | {ON_GPU: at(f"{UNTUNED} {as_on_gpu}", 125, 250)}),
+        Race("noisy_dead", "GRPO", (250_000, f"{one_gpu} {GRPO}"), dead),
+        Race("noisy", "TRL", (0, trl), noisy | inside),
     ]
 
 
 def trials() -> list[Trial]:
-    found = [Trial(task, TUNING_SEED, 0, arm.format(rate)) for task, arm in TRL.items() for rate in TRL_RATES]
+    found = [Trial("noisy", TUNING_SEED, 0, TRL.format(rate)) for rate in TRL_RATES]
     for race in races():
         arms = [race.baseline, *(arm for budgets in race.arms.values() for arm in budgets)]
         found += [Trial(race.task, TUNING_SEED, 0, "start")]
@@ -106,7 +96,7 @@ def with_checkpoints(runs: Runs) -> list[Runs]:
 def headline(results: Path) -> str:
     found = read(results)
     rows = (
-        [race.name, race.against, name, *(ratio(race.saving(found, name, cost)) for cost in COSTS)]
+        [race.task, race.against, name, *(ratio(race.saving(found, name, cost)) for cost in COSTS)]
         for race in races()
         for name in race.arms
     )
@@ -122,7 +112,7 @@ def table(results: Path) -> str:
                 counts = (mean(runs, key) / 1000 for key in ("tokens", "trained_tokens"))
                 costs = (f"{cost:.0f}" for cost in (*counts, mean(runs, "seconds")))
                 greedy = interval([run["greedy"] for run in runs.values()])
-                yield [race.name, name, *costs, on_gpu(runs), greedy, "" if runs is baseline else lead(runs, baseline)]
+                yield [race.task, name, *costs, on_gpu(runs), greedy, "" if runs is baseline else lead(runs, baseline)]
 
     costs = "Thousand generated tokens", "Thousand trained tokens", "CPU seconds", GPU
     return markdown(("Task", "Arm", *costs, "Greedy", "Lead"), rows(read(results)))

@@ -26,7 +26,6 @@ from gvm_stream.allocator.adaptive.curriculum import curriculum_weights, expecte
 from gvm_stream.allocator.adaptive.exact_total import affordable, with_total
 from gvm_stream.allocator.adaptive.feedback import RuleFeedback
 from gvm_stream.allocator.adaptive.rule import (
-    MIN_MEAN_SIZE,
     SLACK,
     Adaptive,
     Candidates,
@@ -146,23 +145,13 @@ class AdaptivePlanner(GroupPlanner):
             prior = PriorBaseline(known.a, known.b, *rewards, stats.rng.random())
             sizes = own_scale, fewest, most, rounds and not control, offset
             rule = TargetRule(known, slopes, *sizes, baseline=prior, slack=self._slack)
-            if price:
-                rule = self._with_subsampling(rule, price / (weight * importance) ** 2, int(prompt_tokens[i]), levels)
+            if price and (largest := max(levels.mean_gap, 2 * math.sqrt(known.within * known.reward_unit))):
+                second = Subsampling(price / (weight * importance) ** 2, int(prompt_tokens[i]), largest, prior.offset)
+                rule = structs.replace(rule, subsampling=second)
             required = int(stats.prompts[i]), rule.read(()).round_end, weight * importance, (known.a, known.b)
             between = importance**2 * float(between_prompts[i])
             groups.append(PlannedGroup(*required, bool(control), None, between, sampling_prob, rule))
         return groups
-
-    def _with_subsampling(self, rule: TargetRule, price: float, prompt_tokens: int, levels: RewardLevels) -> TargetRule:
-        """Return a group's rule with its second phase, and with the baseline that suits it."""
-        prior, known, work = rule.baseline, rule.evidence, self.feedback.work
-        assert prior
-        p = known.a / (known.a + known.b)
-        of_failure = prior.gap**2 * known.norm * work.sq_norm / work.rollouts / (1 - (1 - prior.norm_ratio) * p)
-        least = math.sqrt(price * (known.cost + prompt_tokens / MIN_MEAN_SIZE) / of_failure) if of_failure else 0.0
-        largest = max(levels.mean_gap, 2 * math.sqrt(known.within * known.reward_unit))
-        second = Subsampling(price, prompt_tokens, largest, prior.offset) if largest else None
-        return structs.replace(rule, baseline=structs.replace(prior, min_coefficient=least), subsampling=second)
 
     def _time(self, stats: PromptStats) -> TimeModel | None:
         if isinstance(given := self.policy.training_cost, str):
