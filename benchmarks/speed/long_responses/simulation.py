@@ -105,7 +105,7 @@ class TimedProducer(Producer):
     def _scored(self, response: Response) -> m.Rollout:
         order, tokens = response.request, response.length // self.world.timed.lengths.unit
         if order.rollout_id < 0:
-            self.world.evaluated.append((order.step, response.length))
+            self.world.evaluated.append((self.world.now, response.length))
         verdict = {"reward": float(response.success), "success": response.success, "seconds": 1.0}
         outcome = Scored(tokens=tokens, oldest_version=response.version, **verdict)
         ids = abs(order.rollout_id).to_bytes(4, "little") * tokens
@@ -140,7 +140,7 @@ class TimedWorld(World):
     def __init__(self, run: Run, folder: Path) -> None:
         self.timed, self.tick_s = run, run.lengths.cap * run.hardware.step / TICKS
         self.batches: list[TrainedBatch] = []
-        self.evaluated: list[tuple[int, int]] = []
+        self.evaluated: list[tuple[float, int]] = []
         keys = run.keys | {"run.seed": run.seed, "run.steps": 1000}
         keys |= {"sampling.max_tokens": run.lengths.cap // run.lengths.unit, "stream.heartbeat_s": 32 * self.tick_s}
         keys |= {"stream.silence_s": 200 * self.tick_s, "stream.progress_s": 1e4 * self.tick_s}
@@ -156,7 +156,7 @@ def simulate(run: Run) -> Figures:
     batches = world.batches[run.warm_up :]
     seconds = batches[-1].at - world.batches[run.warm_up - 1].at
     lengths, trained, lags = ([one for batch in batches for one in batch[field]] for field in (1, 2, 3))
-    evaluated = [length for step, length in world.evaluated if step >= run.warm_up]
+    evaluated = [length for at, length in world.evaluated if at > batches[-1].at - seconds]
     training = run.hardware.training_seconds(trained)
     sampling = run.hardware.sampling_seconds(lengths + evaluated, ProducerSection().slots)
     gpus = run.ranks + run.engines

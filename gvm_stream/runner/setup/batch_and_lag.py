@@ -32,7 +32,7 @@ MIN_BATCHES = 32
 """Number of batches for which a budget in epochs or tokens must still last when a batch grows for long responses."""
 MAX_STALE_STEPS, MAX_STALE_STEPS_OF_DEFAULT = 16, 32
 """Greatest lag in optimiser steps: as many as DAPO makes on one batch (arXiv 2503.14476), and for the default recipe
-with its trust region twice as many, at which a tiny model still learned (docs/results.md)."""
+with its trust region twice as many, at which a tiny model still learned."""
 LAG, PROMPTS = "allocation.max_lag", "allocation.prompts_per_step"
 
 

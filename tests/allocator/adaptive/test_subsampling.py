@@ -152,7 +152,8 @@ def test_one_huge_gradient_does_not_starve_later_batches():
 
 
 def test_the_predicted_variance_includes_what_subsampling_adds():
-    every, some = (with_costs(costs, options={"curriculum": 0}) for costs in (None, GPU))
+    dear = Costs(generated_token=1, trained_token=8)
+    every, some = (with_costs(costs, options={"curriculum": 0}) for costs in (None, dear))
     true = variance(groups_of(some, 80)[-400:]) / variance(groups_of(every, 80)[-400:])
     assert true > 1.2
     assert some.relative_variance / every.relative_variance == pytest.approx(true, rel=0.15)
