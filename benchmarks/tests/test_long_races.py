@@ -65,13 +65,9 @@ def test_the_readme_describes_the_picture_of_the_recorded_runs(tmp_path):
 
 
 def test_the_readme_has_the_savings_of_the_recorded_runs():
-    def shown(race, name, cost):
-        times = race.saving(read(RACES), name, cost).times or 0
-        return f"{100 * (1 - 1 / times):.0f} %" if times >= 1.05 else "nothing"
-
     arms = [(race, name) for race in savings.races() for name in race.arms if name != savings.ON_GPU]
-    cells = re.findall(r"\| (nothing|\d+ %) \| (nothing|\d+ %) \|", (ROOT / "README.md").read_text())
-    assert cells == [(shown(*arm, "tokens"), shown(*arm, "seconds")) for arm in arms]
+    shares = [100 / race.saving(read(RACES), name, cost).times for race, name in arms for cost in savings.COSTS]
+    assert re.findall(r"\| (\d+) %", (ROOT / "README.md").read_text()) == [f"{share:.0f}" for share in shares]
 
 
 def test_random_words_stand_before_every_step_and_leave_the_answer_alone():

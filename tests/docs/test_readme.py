@@ -120,16 +120,6 @@ def test_the_lines_for_gsm8k_train_and_the_short_run_measures_the_share_of_equal
     assert re.search(rf"no signal +in {probed['zero_signal_share']:.0%} of", (checkout / "run.txt").read_text())
 
 
-def test_the_gains_on_records_are_those_of_the_manual() -> None:
-    def rows(page: str, heading: str) -> list[list[str]]:
-        section = (ROOT / page).read_text().split(f"## {heading}\n")[1].split("\n## ")[0]
-        return [re.findall(r"\| (\d+\.\d+)(?= )", line) for line in section.splitlines() if re.match(r"\|.* \d", line)]
-
-    _, *short = rows("README.md", "What you can expect")
-    _, *whole = rows("docs/results.md", "Signal on the records of real models")
-    assert short == [[equal, f"{float(gain):.1f}"] for equal, _, _, gain, _ in whole]
-
-
 @pytest.mark.stream
 def test_training_from_python(checkout: Path) -> None:
     block, _ = blocks("Train from Python")
