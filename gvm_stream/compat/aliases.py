@@ -354,7 +354,6 @@ RENAMED: dict[str, dict[str, str]] = {
     "verify.choice": {"find_choice": "compat.removed.find_choice"},
     "verify.code": {"Case": "StdioCase", "Ended": "ProgramExit"},
     "verify.code.gold": {"Case": "StdioCase"},
-    "verify.code.jail": {"Supervisor": "JailSupervisor"},
     "verify.code.judge": {"Task": "JudgeTask"},
     "verify.code.sandbox": {"Ended": "ProgramExit"},
     "verify.extraction.boxes": {"Given": "BoxedAnswer"},

@@ -13,7 +13,7 @@ from datasets import Dataset
 from gvm_stream.commands.verify.dataset import check_rows
 from gvm_stream.config.file import load_config
 from gvm_stream.data.store import describe
-from gvm_stream.verify.code import isolation_works
+from gvm_stream.verify.code.confinement import confinement
 from gvm_stream.verify.rules import judge
 from gvm_stream.verify.verdict import VerifyItem
 from tests.support.code_data import prepared
@@ -144,7 +144,7 @@ def test_a_verdict_has_time_for_the_program_and_for_starting_its_tests(tmp_path,
 
 def test_all_rows_are_checked_in_one_sandbox(tmp_path, monkeypatch):
     config = configured(tmp_path, SETS["MBPP"][0])
-    isolation_works()
+    confinement()
     started, popen = [], subprocess.Popen
     monkeypatch.setattr(subprocess, "Popen", lambda *a, **k: started.append(popen(*a, **k)) or started[-1])
     assert not check_rows(config).refused

@@ -18,7 +18,6 @@ from tests.support.user_process import python
 
 pytestmark = [pytest.mark.installed, pytest.mark.timeout(900)]
 KERNELS = {"usual": ("", "ENOSYS"), "old": (OLD_KERNEL, "ENOSYS"), "no namespaces": (NO_NAMESPACES, "EPERM")}
-WEAKER = "programs are run without namespaces"
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -63,7 +62,7 @@ def test_the_example_learns(kernel, ranks, folder):
 
 
 @pytest.mark.parametrize("kernel", ["old", "no namespaces"])
-def test_programs_are_judged_in_a_run_and_a_weaker_sandbox_is_reported(kernel, folder):
+def test_programs_are_judged_in_a_run_on_restricted_systems(kernel, folder):
     model = save_family("Llama", folder / "model")
     (model / "generation_config.json").write_text(json.dumps({"eos_token_id": END_TOKENS}))
     (model / "model.safetensors").chmod(0o644)
@@ -74,17 +73,15 @@ def test_programs_are_judged_in_a_run_and_a_weaker_sandbox_is_reported(kernel, f
     config = {"model": {"path": "model"}, "data": {"train": "rows.jsonl", "max_prompt_tokens": 16}}
     config |= {"verifier": {"kind": "code"}, "sampling": {"max_tokens": 40}, "run": {"steps": 1, "dir": "run"}}
     (folder / "run.json").write_text(json.dumps(config | {"allocation": {"prompts_per_step": 2}}))
-    weaker = kernel == "no namespaces"
 
     checks = json.loads(gvm_stream(folder, kernel, "doctor", "run.json", "--json").splitlines()[-1])["checks"]
-    assert (checks["trial"]["result"], checks["sandbox"]["result"]) == ("ok", "warn" if weaker else "ok")
-    assert (WEAKER in gvm_stream(folder, kernel, "run", "run.json")) == weaker
-    assert (WEAKER in (folder / "run" / "logs" / "producer-0.log").read_text()) == weaker
+    assert (checks["trial"]["result"], checks["sandbox"]["result"]) == ("ok", "ok")
+    assert ("Landlock" in checks["sandbox"]["found"]) == (kernel == "no namespaces")
+    gvm_stream(folder, kernel, "run", "run.json")
     assert not any(json.loads((folder / "run" / "report.json").read_text())["without_verdict"].values())
 
     one = ["verify", "one", "--kind=code", "--gold", gold, "--answer", "print(2 * int(input()))"]
-    printed = as_user(folder, kernel, "-m", "gvm_stream", *one)
-    assert (WEAKER in printed, "code: passed" in printed) == (weaker, True)
+    assert "code: passed" in as_user(folder, kernel, "-m", "gvm_stream", *one)
 
 
 def test_train_takes_a_data_set_and_parquet(folder):

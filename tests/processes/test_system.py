@@ -11,12 +11,10 @@ import pytest
 
 from gvm_stream.commands.doctor import machine, memory
 from gvm_stream.processes import system
-from gvm_stream.verify.code import isolation_works
-from tests.support.refusing_kernel import NO_NAMESPACES, OLD_KERNEL, wrapper
+from tests.support.refusing_kernel import NO_CONFINEMENT, NO_NAMESPACES, OLD_KERNEL, wrapper
 from tests.support.stream_processes import CONFIG, TIMEOUT_S, free_address, gone_within, overrides
 from tests.support.user_process import python
 
-WEAKER = "programs are run without namespaces"
 JUDGE = """
 import json, sys
 from gvm_stream.config import VerifierSection
@@ -28,8 +26,8 @@ with BlockingVerifier(VerifierSection(kind="code")) as verifier:
     verdicts = verifier.verify([VerifyItem(answer=gold, response=program) for program in sys.argv[1:]])
 print(json.dumps([getattr(verdict, "reward", None) for verdict in verdicts]))
 """
+REFUSAL = "error: the sandbox of the code verifier cannot run programs here: "
 RIGHT = "print(2 * int(input()))"
-needs_namespaces = pytest.mark.skipif(not isolation_works(), reason="this kernel lets this user make no namespaces")
 
 
 def judged(folder, calls, *programs, **variables):
@@ -37,63 +35,41 @@ def judged(folder, calls, *programs, **variables):
     return json.loads(rewards), said
 
 
-@needs_namespaces
-def test_an_old_kernel_with_namespaces_confines_programs_as_a_new_one_does(tmp_path):
+@pytest.mark.parametrize("calls", [OLD_KERNEL, NO_NAMESPACES], ids=["old kernel", "no namespaces"])
+def test_a_restricted_system_confines_programs_without_a_word(calls, tmp_path):
     writes = f"open({str(tmp_path / 'written')!r}, 'w'); {RIGHT}"
-    assert judged(tmp_path, OLD_KERNEL, RIGHT, writes, f"open('own', 'w'); {RIGHT}") == ([1, 0, 1], [])
+    writes_own = "open('own', 'w'); print(2 * int(open('/dev/stdin').read()))"
+    assert judged(tmp_path, calls, RIGHT, writes, writes_own) == ([1, 0, 1], [])
     assert not (tmp_path / "written").exists()
-
-
-def test_without_namespaces_programs_are_judged_their_children_are_killed_and_it_is_reported_once(tmp_path):
-    forks = "import os, time\nif not (pid := os.fork()): time.sleep(99)\n"
-    forks += f"open({str(tmp_path / 'pid')!r}, 'w').write(str(pid))\n"
-    rewards, said = judged(tmp_path, NO_NAMESPACES, RIGHT, "print(5)", forks + RIGHT)
-    assert (rewards, [WEAKER in line and "unshare" in line for line in said]) == ([1, 0, 1], [True])
-    assert gone_within([int((tmp_path / "pid").read_text())], TIMEOUT_S) == []
-
-
-def test_workers_do_not_continue_without_the_namespaces_that_their_pool_had(tmp_path):
-    script = (
-        "from gvm_stream.verify.code import verify_code, protection\n"
-        "from gvm_stream.config import CodeSection\n"
-        "protection.adopt_isolation(True)\n"
-        f"print(verify_code({json.dumps({'tests': [{'stdin': '2', 'stdout': '4'}]})!r}, {RIGHT!r}, CodeSection()))"
-    )
-    assert "sandbox failed" in python(tmp_path, "-c", script, wrapper=wrapper("unshare"))
 
 
 @pytest.mark.parametrize(
     ("calls", "first", "reason"),
-    [("prctl", "", "prctl: Function not implemented"), ("", "platform.system = lambda: 'Darwin'", "it needs Linux")],
+    [
+        (NO_CONFINEMENT, "", "use Linux 5.13 or newer with Landlock"),
+        ("prctl", "", "prctl: Function not implemented"),
+        ("", "platform.system = lambda: 'Darwin'", "it needs Linux"),
+    ],
 )
 def test_a_sandbox_that_cannot_work_refuses_the_run_in_one_sentence(calls, first, reason, tmp_path):
     script = f"import platform, sys\n{first}\nfrom gvm_stream.cli import main\nsys.exit(main(sys.argv[1:]))"
     run = ["run", "--example=arithmetic", "--verifier.kind=code", "--verifier.answer_marker="]
     run.append(f"--stream.address={free_address()}")
     (line,) = python(tmp_path, "-c", script, *run, wrapper=wrapper(calls), status=2).splitlines()
-    assert line.startswith("error: the sandbox of the code verifier cannot run programs here: ")
+    assert line.startswith(REFUSAL)
     assert reason in line
     assert not (tmp_path / "runs").exists()
 
 
 @pytest.mark.stream
-def test_a_run_whose_rows_name_their_verifier_is_warned_on_the_terminal(tmp_path):
-    rows = [{"prompt": f"{number}+1=", "answer": str(number + 1), "kind": "numeric"} for number in range(64)]
+def test_rows_that_name_the_verifier_code_are_refused_where_nothing_confines_programs(tmp_path):
+    rows = [{"prompt": f"{number}+1=", "answer": "assert f(2) == 4", "kind": "code"} for number in range(64)]
     (tmp_path / "rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     given = overrides(
         tmp_path, data__train=str(tmp_path / "rows.jsonl"), data__verifier_column="kind", data__heldout=""
     )
-    run = [
-        "-m",
-        "gvm_stream",
-        "run",
-        CONFIG,
-        *given,
-        f"--run.dir={tmp_path}/rows.jsonl/run",
-    ]  # it ends after the checks
-    assert f'is "code", {WEAKER}' in python(
-        tmp_path, *run, wrapper=wrapper(NO_NAMESPACES), status=1, GVM_STREAM_FORK_SERVER="0"
-    )
+    printed = python(tmp_path, "-m", "gvm_stream", "run", CONFIG, *given, wrapper=wrapper(NO_CONFINEMENT), status=2)
+    assert printed.splitlines()[-1].startswith(REFUSAL)
 
 
 def test_a_temporary_folder_too_long_for_a_socket_does_not_stop_the_verifier(tmp_path):

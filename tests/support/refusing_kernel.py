@@ -15,6 +15,7 @@ import sys
 NUMBERS = {
     "pidfd_send_signal": (424, 424),
     "pidfd_open": (434, 434),
+    "landlock_create_ruleset": (444, 444),
     "mount_setattr": (442, 442),
     "memfd_create": (319, 279),
     "unshare": (272, 97),
@@ -26,6 +27,7 @@ NUMBERS = {
 """On x86_64 and on aarch64."""
 OLD_KERNEL = "pidfd_open,pidfd_send_signal,memfd_create,mount_setattr"
 NO_NAMESPACES = f"{OLD_KERNEL},unshare,setns,adjtimex,clock_adjtime"
+NO_CONFINEMENT = "unshare,landlock_create_ruleset"
 USER = 54321
 
 

@@ -1,8 +1,6 @@
 from __future__ import annotations
 
 import json
-import os
-import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -12,30 +10,13 @@ import pytest
 from msgspec import structs
 
 from gvm_stream.config import CodeSection, VerifierSection
-from gvm_stream.verify.code import Sandbox, extract_program, isolation_works, readable_gold, verify_code
+from gvm_stream.verify.code import extract_program, readable_gold, verify_code
 from gvm_stream.verify.code.compare import same_output
 from gvm_stream.verify.pool import VerifierPool
 from gvm_stream.verify.verdict import VerdictScored, VerdictUnscorable, VerifyItem
-from tests.support.verifier_pool import descendants
+from tests.support.programs import DOUBLE, LIMITS, cases, failure
 
-# A busy machine may need long for one second of work.
-LIMITS = CodeSection(cpu_s=1.0, wall_s=60.0, memory_mib=256, output_kib=64)
-DOUBLE = json.dumps({"tests": [{"stdin": "3\n", "stdout": "6\n"}, {"stdin": "-1\n", "stdout": "-2\n"}]})
 ASSERTS = json.dumps({"asserts": "assert f(2) == 4\ndef check(candidate):\n    assert candidate(0) == 0", "entry": "f"})
-DAEMON = "import os\nif os.fork() == 0:\n    os.setsid()\n    if os.fork() == 0:\n        while True: pass\n"
-
-isolated = pytest.mark.skipif(not isolation_works(), reason="this kernel lets this user make no namespaces")
-
-
-def failure(program: str, gold: str = DOUBLE, limits: CodeSection = LIMITS) -> str:
-    """Why a program is wrong; empty if it is right. Whatever it does, no process of it is left."""
-    before = descendants(os.getpid())
-    verdict = verify_code(gold, program, limits)
-    assert descendants(os.getpid()) == before
-    assert isinstance(verdict, VerdictScored), verdict
-    assert verdict.reward in (0.0, 1.0)
-    assert verdict.extracted == program[:500]
-    return "" if verdict.reward else verdict.rule
 
 
 def test_a_program_is_right_if_it_prints_what_every_test_expects() -> None:
@@ -102,58 +83,9 @@ def test_a_program_that_waits_too_long_is_wrong() -> None:
     assert "out of time" in failure("import time; time.sleep(1000)", limits=limits)
 
 
-@isolated
-@pytest.mark.parametrize(
-    ("program", "reason"),
-    [
-        ("import os\nwhile True:\n    try:\n        os.fork()\n    except OSError:\n        pass", "processes|time"),
-        ("import os\nfor _ in range(5): os.fork()\nwhile True: pass", "out of CPU time"),
-        (f"{DAEMON}raise SystemExit(1)", "exit status 1"),
-        ("for n in range(1000): open(str(n), 'wb').write(bytes(60 << 10))", "No space left"),
-    ],
-    ids=["fork bomb", "many at work", "daemon", "many files"],
-)
-def test_processes_and_files_end_with_the_program(program: str, reason: str) -> None:
-    said = failure(program)
-    assert any(each in said for each in reason.split("|")), said
-
-
-@isolated
-def test_a_program_sees_and_signals_only_its_own_processes() -> None:
-    gold = json.dumps({"tests": [{"stdin": "", "stdout": "['1']\n['1']"}]})
-    see = "print([name for name in os.listdir('/proc') if name.isdigit()])"
-    program = f"import os\n{see}\ntry: os.kill(-1, 9)\nexcept ProcessLookupError: {see}"
-    assert failure(program, gold) == ""
-    assert "ProcessLookupError" in failure(f"import os; os.kill({os.getpid()}, 9)")
-
-
-@isolated
-def test_a_program_has_no_network_not_even_to_this_machine() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        program = f"import socket; socket.create_connection(('127.0.0.1', {server.getsockname()[1]}))"
-        assert "Network is unreachable" in failure(program)
-
-
-@isolated
-def test_a_program_writes_nowhere_but_in_its_scratch_folder(tmp_path: Path) -> None:
-    assert "Read-only file system" in failure(f"open({str(tmp_path / 'file')!r}, 'w')")
-    gold = json.dumps({"tests": [{"stdin": "", "stdout": "{'LANG': 'C.UTF-8'} [] 3"}]})
-    program = "import os; print(dict(os.environ), os.listdir(), end=' ')\nprint(open('file', 'w').write('abc'))"
-    assert failure(program, gold) == ""
-    remount = "import ctypes; raise SystemExit(ctypes.CDLL(None).mount(b'', b'/', None, 4128, None) == 0 or 7)"
-    assert failure(remount) == "code: test 1 of 2 failed: exit status 7"
-
-
-def test_without_namespaces_a_program_still_ends_with_all_that_it_started(tmp_path: Path) -> None:
-    before = descendants(os.getpid())
-    (tmp_path / "daemon.py").write_text(DAEMON)
-    sandbox = Sandbox(tmp_path, LIMITS, isolate=False)
-    assert sandbox.run("daemon.py", "").failure == ""
-    assert descendants(os.getpid()) == before
-
-
 def test_a_sandbox_that_fails_is_unscorable(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr("gvm_stream.verify.code.sandbox.JAIL", tmp_path / "none.py")
+    assert readable_gold(DOUBLE) == ""  # the trial of the sandbox is over
+    monkeypatch.setattr("gvm_stream.verify.code.jail_process.JAIL", tmp_path / "none")
     assert isinstance(verify_code(DOUBLE, "print(1)", LIMITS), VerdictUnscorable)
 
 
@@ -187,27 +119,9 @@ def test_a_program_uses_the_interpreter_of_the_trainer() -> None:
     assert failure("import platform; print(platform.python_version())", gold) == ""
 
 
-def cases(*pairs: tuple[object, object]) -> str:
-    return json.dumps({"tests": [{"stdin": str(given), "stdout": str(expected)} for given, expected in pairs]})
-
-
 def test_starting_the_sandbox_is_not_charged_to_the_program() -> None:
     gold = cases(*((n, 2 * n) for n in range(200)))
     assert failure("import numpy, typing\nprint(2 * int(input()))", gold, CodeSection(wall_s=60.0)) == ""
-
-
-@isolated
-def test_a_test_inherits_no_privileges_and_nothing_from_the_test_before() -> None:
-    program = """\
-import builtins, ctypes, os
-status = dict(line.split(":") for line in open("/proc/self/status"))
-print([int(status[key], 16) for key in ("CapEff", "CapPrm", "CapInh", "CapAmb", "NoNewPrivs")], os.getsid(0))
-print(os.listdir("/proc/self/fd"), os.listdir(), os.listdir("/dev/shm"), hasattr(builtins, "seen"))
-print(os.statvfs("/proc").f_flag & os.ST_RDONLY, ctypes.CDLL(None).msgget(1, 0o3600) >= 0)
-builtins.seen = open("file", "w")
-"""
-    fresh = ("", "[0, 0, 0, 0, 1] 1\n['0', '1', '2', '3'] [] [] False\n1 True")
-    assert failure(program, cases(fresh, fresh)) == ""
 
 
 @pytest.mark.parametrize(

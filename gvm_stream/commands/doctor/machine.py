@@ -149,24 +149,17 @@ def clock() -> Finding:
 
 
 def sandbox(*, needed: bool) -> Finding:
-    """Check that the code verifier can isolate programs. `needed` says whether the configuration verifies programs."""
-    from gvm_stream.verify.code import isolation_works
-    from gvm_stream.verify.code.protection import protection
+    """Check that the code verifier can confine programs. `needed` says whether the configuration verifies programs."""
+    from gvm_stream.verify.code.confinement import confinement
+    from gvm_stream.verify.code.jail_process import SandboxError
 
-    found, unused = protection(), "no verifier of this configuration runs programs"
-    if found.refusal:
-        advice = "run producers on Linux, outside filters of system calls"
-        return Finding("fail", found.refusal, advice) if needed else Finding("ok", f"{found.refusal}; {unused}")
-    if not found.lacks and isolation_works():
-        return Finding("ok", "namespaces for the programs of the code verifier can be made")
-    if not needed:
-        return Finding("ok", f"{found.lacks}; {unused}")
-    return Finding(
-        "warn",
-        found.lacks or "programs are run without namespaces",
-        "allow user namespaces (sysctl kernel.unprivileged_userns_clone, user.max_user_namespaces), or run producers "
-        "as a user of their own in a container",
-    )
+    try:
+        return Finding("ok", f"the programs of the code verifier are confined by {confinement().method} and seccomp")
+    except SandboxError as error:
+        reason, _, remedy = str(error).rpartition("; ")
+        if needed:
+            return Finding("fail", f"programs cannot be run: {reason}", remedy)
+        return Finding("ok", f"programs cannot be run, and no verifier of this configuration runs any: {reason}")
 
 
 def run_folder(folder: Path, needed: float) -> Finding:

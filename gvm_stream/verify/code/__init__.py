@@ -3,7 +3,7 @@
 from gvm_stream.verify.code.extract import extract_program
 from gvm_stream.verify.code.gold import CodeGold, StdioCase
 from gvm_stream.verify.code.judge import readable_gold, shared_sandbox, verify_code
-from gvm_stream.verify.code.sandbox import ProgramExit, Sandbox, SandboxError, isolation_works
+from gvm_stream.verify.code.sandbox import ProgramExit, Sandbox, SandboxError
 
 __all__ = [
     "CodeGold",
@@ -12,7 +12,6 @@ __all__ = [
     "SandboxError",
     "StdioCase",
     "extract_program",
-    "isolation_works",
     "readable_gold",
     "shared_sandbox",
     "verify_code",

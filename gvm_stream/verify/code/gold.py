@@ -31,7 +31,7 @@ class Call(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class CodeGold(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     tests: list[StdioCase] = []
     asserts: str = ""
-    """Test code, which is run after the program in the same interpreter."""
+    """Test code, which calls the program."""
     entry: str = ""
     """Function under test. It may be a method of the class `Solution`."""
     calls: list[Call] = []

@@ -1,21 +1,25 @@
-"""Starts `jail.py`, the supervisor of the sandbox, and talks to it."""
+"""Starts the supervisor of the sandbox and talks to it."""
 
 from __future__ import annotations
 
-import json
+import ast
+import marshal
 import os
-import platform
-import signal
 import socket
 import subprocess
 import sys
 from contextlib import ExitStack
 from pathlib import Path
-from typing import IO
+from typing import IO, Literal, NamedTuple
+
+from landlockpy import AccessFS, Ruleset, Scope
 
 from gvm_stream.processes.system import memory_file
+from gvm_stream.verify.code.jail.runner import signal_failure
+from gvm_stream.verify.code.visible import libraries, readable_paths
 
-JAIL = Path(__file__).with_name("jail.py")
+JAIL = Path(__file__).resolve().with_name("jail")
+START = "import sys; sys.path.append(sys.argv.pop()); from jail.supervisor import main; sys.path.pop(); main()"
 GRACE_S = 5.0
 """Time that the supervisor may take beyond the time of the program, in seconds."""
 SHOWN = 500
@@ -26,23 +30,39 @@ class SandboxError(Exception):
     """Raised if the sandbox did not work. Nothing is known about the program then."""
 
 
-class JailProcess:
-    """A running `jail.py`."""
+class Confinement(NamedTuple):
+    method: Literal["namespaces", "Landlock"]
+    system_calls: bytes
+    """The seccomp filter."""
 
-    def __init__(self, script: Path, scratch: Path, *, isolate: bool) -> None:
-        if platform.system() != "Linux":
-            raise SandboxError(f"it needs Linux, and this is {platform.system()}")
+
+class JailProcess:
+    """A running supervisor. Its programs can read `folder`, and write to the empty folder `scratch` in it."""
+
+    def __init__(self, folder: Path, confinement: Confinement) -> None:
+        folder = folder.resolve()
+        scratch, readable = folder / "scratch", [str(folder), str(JAIL), *readable_paths()]
         self._control, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
-        with theirs, ExitStack() as files:
+        with theirs, ExitStack() as files, ExitStack() as until_started:
             files.enter_context(self._control)
             self._errors = files.enter_context(memory_file())
+            descriptors = {"control": theirs.fileno()}
+            if confinement.method == "Landlock":
+                descriptors["ruleset"] = until_started.enter_context(_ruleset(readable, scratch)).fileno()
+            plan = {
+                "scratch": str(scratch),
+                "visible": [*readable, os.devnull],
+                "libraries": libraries(),
+                "system_calls": confinement.system_calls,
+                **descriptors,
+            }
             self._process = subprocess.Popen(
-                [sys.executable, "-I", script, str(theirs.fileno()), scratch, "isolate" if isolate else "plain"],
+                [sys.executable, "-I", "-S", "-c", START, marshal.dumps(plan).hex(), JAIL.parent],
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 stderr=self._errors,
                 env={"LANG": "C.UTF-8"},
-                pass_fds=[theirs.fileno()],
+                pass_fds=list(descriptors.values()),
                 start_new_session=True,
             )
             self._files = files.pop_all()
@@ -50,17 +70,12 @@ class JailProcess:
     def ask(self, request: dict[str, object], files: list[int], timeout: float) -> tuple[int, str, float, float]:
         self._control.settimeout(timeout)
         try:
-            socket.send_fds(self._control, [json.dumps(request).encode()], files)
-            status, stopped, cpu_s, wall_s = json.loads(self._control.recv(4096))
-        except (ConnectionError, json.JSONDecodeError):
+            socket.send_fds(self._control, [marshal.dumps(request)], files)
+            status, stopped, cpu_s, wall_s = ast.literal_eval(self._control.recv(4096).decode())
+        except (ConnectionError, SyntaxError):
             status = self._process.wait()
             raise SandboxError(failure(status, content(self._errors)) or "its supervisor has ended") from None
         return status, stopped, cpu_s, wall_s
-
-    def warnings(self) -> list[str]:
-        """Return the protections that it has said it lacks."""
-        lines = os.pread(self._errors.fileno(), SHOWN, 0).decode(errors="replace").splitlines()
-        return [line.removeprefix("lacks: ") for line in lines if line.startswith("lacks: ")]
 
     def close(self) -> None:
         self._control.shutdown(socket.SHUT_RDWR)
@@ -72,6 +87,17 @@ class JailProcess:
             self._process.wait()
 
 
+def _ruleset(readable: list[str], scratch: Path) -> Ruleset:
+    """Return the rules of Landlock that allow these paths, and nothing else."""
+    ruleset = Ruleset(scoped=Scope.SIGNAL)
+    for path in readable:
+        listing = AccessFS.READ_DIR if os.path.isdir(path) else AccessFS.NONE
+        ruleset.allow_path(path, AccessFS.READ_FILE | AccessFS.EXECUTE | listing)
+    ruleset.allow_path(os.devnull, AccessFS.READ_FILE | AccessFS.WRITE_FILE)
+    ruleset.allow_path(scratch, ruleset.handled_fs)
+    return ruleset
+
+
 def content(file: IO[bytes]) -> bytes:
     file.seek(0)
     return file.read()
@@ -79,7 +105,7 @@ def content(file: IO[bytes]) -> bytes:
 
 def failure(status: int, stderr: bytes) -> str:
     if status < 0:
-        return "out of CPU time or killed" if status == -signal.SIGKILL else f"ended by signal {-status}"
+        return signal_failure(-status)
     if status > 0:
         lines = stderr.decode(errors="replace").strip().splitlines()
         return lines[-1][:SHOWN] if lines else f"exit status {status}"

@@ -14,10 +14,11 @@ from contextvars import ContextVar
 import msgspec
 
 from gvm_stream.config import CodeSection
-from gvm_stream.verify.code import runner
 from gvm_stream.verify.code.compare import FLOAT, same_output, same_value
+from gvm_stream.verify.code.confinement import require_sandbox
 from gvm_stream.verify.code.extract import extract_program
 from gvm_stream.verify.code.gold import CodeGold, read_tests
+from gvm_stream.verify.code.jail import runner
 from gvm_stream.verify.code.sandbox import SHOWN, ProgramExit, Sandbox, SandboxError, common_imports, open_sandbox
 from gvm_stream.verify.code.suite import read_suite
 from gvm_stream.verify.code.syntax import Definition, Import, bound_names, is_stub, starter_statements
@@ -72,11 +73,13 @@ def verify_code(gold: str, response: str, settings: CodeSection) -> Verdict:
 
 
 def readable_gold(gold: str) -> str:
-    """Return what is wrong with a gold answer, in words, or an empty string if it can be used."""
+    """Return what is wrong with a gold answer, in words, or an empty string if it can be used. Raise ConfigError if
+    no program can be run here."""
     try:
         task = JudgeTask(read_tests(gold))
     except (ValueError, RecursionError) as error:
         return f"not the tests of a program: {error}"
+    require_sandbox()
     try:
         with shared_sandbox(CodeSection()) as sandbox:
             sandbox.reset_time()
@@ -105,16 +108,16 @@ class JudgeTask:
     def __init__(self, gold: CodeGold) -> None:
         """Raise ValueError if the tests cannot be run."""
         self.gold = gold
-        self._suite = read_suite(gold.asserts, gold.entry) if gold.asserts else None
         entry = {gold.entry.rpartition(".")[2]} if gold.entry and not gold.tests else set()
         starter = starter_statements(gold.starter)
-        given = [
+        given: list[ast.stmt] = [
             node
             for node in starter
             if isinstance(node, Definition | Import | ast.Assign | ast.AnnAssign)
             and not is_stub(node)
             and getattr(node, "name", "") not in entry
         ]
+        self._suite = read_suite(gold.asserts, gold.entry, given) if gold.asserts else None
         self._setup = "\n".join(map(_optional_import, given))
         self._given = bound_names(*given)
         self._empty = "\n".join(ast.unparse(node) for node in starter if is_stub(node))
@@ -191,4 +194,5 @@ class JudgeTask:
 
     def _run_job(self, sandbox: Sandbox, setup: list[str], **job: object) -> ProgramExit:
         job |= {"program": str(sandbox.folder / "program.py"), "setup": setup, "entry": self.gold.entry}
-        return sandbox.run(runner.__file__, marshal.dumps(job), common_imports(*setup, self.gold.asserts))
+        how = runner.APART if job.get("apart") else runner.TOGETHER
+        return sandbox.run(None, how + marshal.dumps(job), common_imports(*setup, self.gold.asserts))

@@ -1,5 +1,5 @@
 """Runs Python programs within limits and apart from the machine. docs/rewards.md#the-sandbox says what it prevents;
-`jail.py` is the other side."""
+`jail/` is the other side."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ import msgspec
 
 from gvm_stream.config import CodeSection
 from gvm_stream.processes.system import memory_file
-from gvm_stream.verify.code.jail_process import GRACE_S, JAIL, JailProcess, content, failure
+from gvm_stream.verify.code.confinement import confinement
+from gvm_stream.verify.code.jail_process import GRACE_S, JailProcess, content, failure
 from gvm_stream.verify.code.jail_process import SHOWN as SHOWN
 from gvm_stream.verify.code.jail_process import SandboxError as SandboxError
-from gvm_stream.verify.code.protection import isolation_works as isolation_works
 
 _IMPORT = re.compile(r"^(?:try: )?(?:import|from) .*", re.MULTILINE)
 _COMMON = re.compile(
@@ -37,9 +37,8 @@ class Sandbox:
     """Runs the programs in `folder`, one after the other. The time limits hold for all of them together. Within a
     `with` block they share one supervisor, which makes them start much faster."""
 
-    def __init__(self, folder: Path, settings: CodeSection, *, isolate: bool | None = None) -> None:
-        self.folder, self.settings = folder, settings
-        self._isolate = isolate
+    def __init__(self, folder: Path, settings: CodeSection) -> None:
+        self.folder, self.settings = folder.resolve(), settings
         self._supervisor: JailProcess | None = None
         self._keep = False
         self.reset_time()
@@ -57,20 +56,22 @@ class Sandbox:
         """Give the programs that follow the full time again."""
         self._cpu_s, self._wall_s = self.settings.cpu_s, self.settings.wall_s
 
-    def run(self, name: str, stdin: str | bytes, modules: Sequence[str] = ()) -> ProgramExit:
-        """Run a file. `modules` are imported before its time begins, and only once for all runs."""
+    def run(self, name: str | None, stdin: str | bytes, modules: Sequence[str] = ()) -> ProgramExit:
+        """Run a file, or without a name `jail/runner.py`. `modules` are imported before its time begins, and only once
+        for all runs."""
         if self._wall_s <= 0 or self._cpu_s <= 0:
             return ProgramExit("out of time" if self._wall_s <= 0 else "out of CPU time", b"")
         size = self.settings.output_kib << 10
-        request = {
-            "program": str(self.folder / name),
+        request: dict[str, object] = {
+            "program": name and str(self.folder / name),
             "modules": modules,
             "wall_s": self._wall_s,
             "cpu_s": self._cpu_s,
             "memory": self.settings.memory_mib << 20,
             "file_size": size,
         }
-        with memory_file() as given, memory_file() as output, memory_file() as errors:
+        scratch = self.folder / "scratch"  # under Landlock, /dev/stdin opens no file that is elsewhere on a disk
+        with memory_file(scratch) as given, memory_file(scratch) as output, memory_file(scratch) as errors:
             given.write(stdin.encode(errors="replace") if isinstance(stdin, str) else stdin)
             given.seek(0)
             status, stopped, cpu_s, wall_s = self._ask(request, [file.fileno() for file in (given, output, errors)])
@@ -82,8 +83,7 @@ class Sandbox:
 
     def _ask(self, request: dict[str, object], files: list[int]) -> tuple[int, str, float, float]:
         if self._supervisor is None:
-            isolate = isolation_works() if self._isolate is None else self._isolate
-            self._supervisor = JailProcess(JAIL, self.folder / "scratch", isolate=isolate)
+            self._supervisor = JailProcess(self.folder, confinement())
         report = None
         try:
             report = self._supervisor.ask(request, files, self._wall_s + GRACE_S)
@@ -101,11 +101,11 @@ class Sandbox:
 
 
 @contextmanager
-def open_sandbox(settings: CodeSection, *, isolate: bool | None = None) -> Iterator[Sandbox]:
+def open_sandbox(settings: CodeSection) -> Iterator[Sandbox]:
     """Return a sandbox in a temporary folder. No process is started before the first program."""
     with (
         tempfile.TemporaryDirectory(prefix="gvm-stream-code-") as folder,
-        Sandbox(Path(folder), settings, isolate=isolate) as sandbox,
+        Sandbox(Path(folder), settings) as sandbox,
     ):
         yield sandbox
 

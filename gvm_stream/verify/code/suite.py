@@ -1,17 +1,20 @@
-"""Prepares test code for `runner.py`: finds the tests that it only defines, and keeps it from ending before them."""
+"""Prepares test code for the sandbox: finds the tests that it only defines, and keeps it from ending before them."""
 
 from __future__ import annotations
 
 import ast
+import builtins
 import re
 import sys
 import warnings
-from importlib.util import find_spec
+from importlib.machinery import PathFinder
 from types import CodeType
 from typing import NamedTuple
 
-from gvm_stream.verify.code.runner import PROGRAM_MODULES
-from gvm_stream.verify.code.syntax import Function, Import, bound_names, parse, used_names, walk
+from gvm_stream.verify.code.jail.runner import PROGRAM_MODULES
+from gvm_stream.verify.code.separation import separation
+from gvm_stream.verify.code.syntax import Function, Import, bound_names, imported_names, parse, used_names, walk
+from gvm_stream.verify.code.visible import libraries
 
 _CAN_FAIL = re.compile(r"assert|raise|exit|quit|fail", re.IGNORECASE)
 _PYTEST = re.compile(r"@(?:pytest\.|mark\.|fixture)|def setup_(?:method|class|function|module)\b")
@@ -28,10 +31,12 @@ class Suite(NamedTuple):
     """Names that the code takes from the program, or from the built-in ones."""
     compared: set[str]
     """Functions of the program whose result is certain to be compared with a value."""
+    apart: dict[str, list[str]] | None
+    """The members of `Separation` if the tests run in a process of their own."""
 
 
-def read_suite(source: str, entry: str) -> Suite:
-    """Raise ValueError if the tests cannot be run."""
+def read_suite(source: str, entry: str, given: list[ast.stmt]) -> Suite:
+    """Raise ValueError if the tests cannot be run. `given` are the statements that the program starts with."""
     try:
         tree = parse(source)
     except SyntaxError as error:
@@ -39,7 +44,9 @@ def read_suite(source: str, entry: str) -> Suite:
     used = used_names(tree)
     if not used or not _CAN_FAIL.search(source):
         raise ValueError("the test code asserts nothing about a program")
-    names = (used - bound_names(tree)) | _from_program(tree)
+    nodes, bound = list(walk(tree)), bound_names(tree)
+    _require_imports(tree)
+    names = (used - bound) | _from_program(nodes)
     functions, pytest = {}, bool(_PYTEST.search(source))
     for node in tree.body:
         if not isinstance(node, Function):
@@ -60,14 +67,18 @@ def read_suite(source: str, entry: str) -> Suite:
             node.body.insert(0, ast.parse(f"__called__({node.name!r})").body[0])
     if pytest:
         _require("pytest")
-    compared = _compared(tree, functions, entry) - bound_names(tree)
+    compared = set() if "*" in bound else _compared(tree, functions, entry) - bound
     imports_main = bool(re.search(r"from (?:unittest|pytest) import .*\bmain\b", source))
-    for part in walk(tree):
+    apart = separation(tree, nodes, given, entry, names)
+    for part in nodes:
         _rewrite(part, imports_main=imports_main)
+    if apart is None:
+        of_the_program = names.difference(dir(builtins)) | {entry, "candidate", *PROGRAM_MODULES}
+        _CheckResults(of_the_program, imported_names(nodes)).visit(tree)
     classes = [node.name for node in tree.body if isinstance(node, ast.ClassDef)]
     with warnings.catch_warnings(action="ignore"):
         code = compile(tree, "tests.py", "exec", dont_inherit=True, optimize=0)
-    return Suite(code, functions, classes, pytest, names, compared)
+    return Suite(code, functions, classes, pytest, names, compared, apart._asdict() if apart else None)
 
 
 def _compared(tree: ast.Module, functions: dict[str, bool], entry: str) -> set[str]:
@@ -85,24 +96,27 @@ def _compared(tree: ast.Module, functions: dict[str, bool], entry: str) -> set[s
                 case ast.Assert(ast.Compare(ast.Call(ast.Name(name)), [ast.Eq()], [value])):
                     if not used_names(value) and ast.unparse(value) != "None":
                         found.add(entry if name == "candidate" else name)
-    stars = [n.module for n in walk(tree) if isinstance(n, ast.ImportFrom) and n.names[0].name == "*"]
-    return set() if stars else found
+    return found
 
 
 def _runs_tests(function: Function) -> bool:
     return bool(re.search("main|test|check", function.name)) or any(isinstance(n, ast.Assert) for n in walk(function))
 
 
-def _from_program(tree: ast.Module) -> set[str]:
-    """Return the names that are imported from the program. Raise ValueError if another module is missing."""
-    names = set()
+def _require_imports(tree: ast.Module) -> None:
+    """Raise ValueError if a module is missing."""
     for node in tree.body:
         if isinstance(node, ast.Import):
             for alias in node.names:
                 _require(alias.name)
         elif isinstance(node, ast.ImportFrom):
             _require(node.module or "")
-    for part in walk(tree):
+
+
+def _from_program(nodes: list[ast.AST]) -> set[str]:
+    """Return the names that are imported from the program."""
+    names = set()
+    for part in nodes:
         match part:
             case ast.ImportFrom(module) if module in PROGRAM_MODULES:
                 names |= {alias.name for alias in part.names} - {"*"}
@@ -113,12 +127,12 @@ def _from_program(tree: ast.Module) -> set[str]:
 
 def _require(module: str) -> None:
     package = module.partition(".")[0]
-    if package not in PROGRAM_MODULES and package not in sys.modules and not find_spec(package):
+    if package not in {*PROGRAM_MODULES, *sys.stdlib_module_names} and not PathFinder.find_spec(package, libraries()):
         raise ValueError(f"the test code needs the module {package!r}, which is not installed")
 
 
 def _rewrite(node: ast.AST, *, imports_main: bool) -> None:
-    """Hand exits, calls of test runners, and comparisons with floats to the functions that `runner.py` has for them."""
+    """Hand exits, calls of test runners, and comparisons with floats to their functions in `jail/testing.py`."""
 
     def name(text: str) -> ast.Name:
         return ast.copy_location(ast.Name(text, ast.Load()), node)
@@ -134,3 +148,23 @@ def _rewrite(node: ast.AST, *, imports_main: bool) -> None:
         case ast.Assert(ast.Compare(got, [ast.Eq()], [expected])) if not used_names(expected):
             if any(isinstance(part, ast.Constant) and isinstance(part.value, float) for part in walk(expected)):
                 node.test = ast.copy_location(ast.Call(name("__close__"), [got, expected], []), node)
+
+
+class _CheckResults(ast.NodeTransformer):
+    """Hands the results of the calls that may be the program's to `checked` of `jail/testing.py`."""
+
+    def __init__(self, of_the_program: set[str], imported: set[str]) -> None:
+        self._of_the_program, self._imported = of_the_program, imported
+
+    def visit_Call(self, node: ast.Call) -> ast.AST:
+        names = used_names(node.func)
+        is_method = isinstance(node.func, ast.Attribute) and not names <= self._imported
+        return self._checked(node) if is_method or names & self._of_the_program else self.generic_visit(node)
+
+    def visit_Await(self, node: ast.Await) -> ast.AST:
+        return self._checked(node)
+
+    def _checked(self, node: ast.expr) -> ast.AST:
+        self.generic_visit(node)
+        name = ast.copy_location(ast.Name("__checked__", ast.Load()), node)
+        return ast.copy_location(ast.Call(name, [node], []), node)

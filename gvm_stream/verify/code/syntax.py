@@ -52,6 +52,10 @@ def bound_names(*trees: ast.AST) -> set[str]:
     return names
 
 
+def imported_names(nodes: list[ast.AST]) -> set[str]:
+    return bound_names(*(node for node in nodes if isinstance(node, Import)))
+
+
 def free_names(*trees: ast.AST) -> set[str]:
     """Return the names that have to come from elsewhere, built-in ones included."""
     return used_names(*trees) - bound_names(*trees)

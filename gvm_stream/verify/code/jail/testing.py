@@ -1,83 +1,36 @@
-"""Runs test code or calls against a program, as a script inside the sandbox. It uses only the standard library.
+"""Runs test code, however it is written: as statements, as functions, or for unittest or pytest.
 
-The job comes on standard input. Standard output gets the job's token once all tests have passed, or the results of the
-calls as JSON; what the program prints is discarded.
-
-The program has the imports and helpers of the prompt, or of `starter` in the gold answer, and its `__main__` part is
-not run. With `calls` it also has the names of `typing`, `collections`, `math` and similar modules. `assert f(x) == 0.3`
-forgives a relative error of 1e-9, unless `verifier.code.tolerance` is 0.
+`assert f(x) == 0.3` forgives a relative error of 1e-9, unless `verifier.code.tolerance` is 0.
 """
 
 from __future__ import annotations
 
-import json
-import marshal
+import contextlib
 import math
 import os
 import sys
-from collections.abc import Iterable
 from types import AsyncGeneratorType, CoroutineType, GeneratorType, ModuleType
 
-TYPE_CHECKING = False  # importing typing takes longer than most tests
+TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any, NoReturn
-
-PROGRAM_MODULES = ("program", "solution", "main")
-"""Names by which tests may import the program."""
 
 
 class End(SystemExit):
     """An exit that the test code asks for. One that the program asks for passes no test."""
 
 
-def main() -> None:
-    job = marshal.loads(sys.stdin.buffer.read())  # compiled, because the time of large tests is not the program's
-    os.ftruncate(0, 0)
-    with open(os.dup(1), "wb") as result:
-        os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
-        module = ModuleType("program")  # not __main__, under which responses put their examples
-        module.__file__ = job["program"]
-        sys.modules.update(dict.fromkeys((*PROGRAM_MODULES, "__main__"), module))
-        scope = vars(module)
-        for source in job["setup"]:
-            exec(compile(source, "starter.py", "exec", dont_inherit=True), scope)
-        flags = getattr(scope.get("annotations"), "compiler_flag", 0)  # the prompt's import from __future__
-        with open(job["program"], "rb") as file:
-            exec(compile(file.read(), job["program"], "exec", flags, dont_inherit=True), scope)
-        result.write(run_calls(job, scope) if "calls" in job else run_tests(job, scope))
-    os._exit(0)
+def run_tests(job: dict[str, Any], scope: dict[str, Any], entry: object) -> None:
+    """Run the test code in `scope`. Raise an exception unless all tests pass."""
 
-
-def find(entry: str, scope: dict[str, Any]) -> Any:  # noqa: ANN401
-    if not entry.isidentifier():
-        return eval(entry, scope)  # such as Solution().solve
-    return getattr(scope["Solution"](), entry) if hasattr(scope.get("Solution"), entry) else scope[entry]
-
-
-def run_calls(job: dict[str, Any], scope: dict[str, Any]) -> bytes:
-    def number_keys(members: dict[str, object]) -> object:
-        numbers = job["apps"] and all(key.removeprefix("-").isdecimal() and str(int(key)) == key for key in members)
-        return {int(key): value for key, value in members.items()} if numbers else members
-
-    def plain(value: Any) -> object:  # noqa: ANN401
-        if hasattr(value, "tolist"):
-            return value.tolist()
-        return list(value) if isinstance(value, Iterable) else float(value)
-
-    calls = json.loads(job["calls"], object_hook=number_keys)
-    results = [json.dumps(find(job["entry"], scope)(*args), default=plain) for args in calls]
-    return f"[{','.join(results)}]".encode()
-
-
-def run_tests(job: dict[str, Any], scope: dict[str, Any]) -> bytes:
     def end(status: object = None) -> NoReturn:
         raise End(status)
 
-    entry = find(job["entry"], scope) if job["entry"] else None
     called: set[str] = set()
     before = dict(scope)
     scope.update(__name__="__main__", __called__=called.add, __end__=end, __later__=lambda *_, **__: 0)
     scope["__close__"] = lambda got, expected: got == expected or close(got, expected, job["tolerance"])
+    scope["__checked__"] = checked
     try:
         exec(job["code"], scope)
     except End as ended:
@@ -91,16 +44,38 @@ def run_tests(job: dict[str, Any], scope: dict[str, Any]) -> bytes:
     else:
         for name in job["classes"]:
             run_class(name, scope[name])
-    return bytes(job["token"])
 
 
-def close(got: Any, expected: object, tolerance: float) -> bool:  # noqa: ANN401
+def close(got: Any, expected: object, tolerance: float) -> bool:
     if isinstance(expected, float) and isinstance(got, float):
         return math.isclose(got, expected, rel_tol=tolerance)
     if isinstance(expected, list | tuple | dict) and type(got) is type(expected) and len(got) == len(expected):
         keys = expected if isinstance(expected, dict) else range(len(expected))
         return all(close(got[key], expected[key], tolerance) for key in keys)
     return bool(got == expected)
+
+
+def checked(result: object) -> object:
+    """Return the result of a call of the program, unless something in it equals everything."""
+    pending, seen = [result], set()
+    while pending:
+        value = pending.pop()
+        if id(value) in seen:
+            continue
+        seen.add(id(value))
+        if equals_everything(value):
+            raise AssertionError(f"the program returned a {type(value).__name__} that equals everything")
+        if isinstance(value, list | tuple | set | frozenset):
+            pending += value
+        elif isinstance(value, dict):
+            pending += [*value, *value.values()]
+    return result
+
+
+def equals_everything(value: object) -> bool:
+    with contextlib.suppress(Exception):
+        return bool(value == object())
+    return False
 
 
 def finish(result: object) -> None:
@@ -136,11 +111,11 @@ def run_pytest(defined: dict[str, object]) -> None:
     due: set[str] = set()
 
     class Plugin:
-        def pytest_itemcollected(self, item: Any) -> None:  # noqa: ANN401
+        def pytest_itemcollected(self, item: Any) -> None:
             if not any(item.get_closest_marker(mark) for mark in ("skip", "skipif", "xfail")):
                 due.add(item.nodeid)
 
-        def pytest_runtest_logreport(self, report: Any) -> None:  # noqa: ANN401
+        def pytest_runtest_logreport(self, report: Any) -> None:
             if report.when == "call" and report.passed:
                 due.discard(report.nodeid)
 
@@ -150,10 +125,7 @@ def run_pytest(defined: dict[str, object]) -> None:
     open(path, "w").close()  # pytest collects files, and finds this one imported
     os.environ["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
     options = f"-x --tb=no --assert=plain --noconftest --rootdir=. --confcutdir=. -c {os.devnull} -p no:cacheprovider"
+    options += " --import-mode=importlib"  # otherwise it would import modules that the program has written
     status = pytest.main([*options.split(), "--basetemp=temporary", path], [Plugin()])
     if status or due:
         raise AssertionError(f"not passed: {min(due, default='pytest')}")
-
-
-if __name__ == "__main__":
-    main()
