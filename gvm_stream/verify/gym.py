@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import copy
 import functools
+import inspect
 import json
+import math
+import re
 from collections.abc import Callable, Mapping
 
 import msgspec
@@ -16,6 +19,16 @@ from gvm_stream.verify.verdict import Verdict, VerdictScored, VerifyItem
 Entry = dict[str, object]
 
 NONSENSE = "\N{REPLACEMENT CHARACTER} no answer \N{REPLACEMENT CHARACTER}"
+_EVALUATES = re.compile(r"\b(?:eval|exec|parse_expr|sympify)\(")
+_WORD = re.compile(r"[^\W\d]\w*")
+_MATHEMATICAL = {name for name in dir(math) if not name.startswith("_")} | {
+    "ln",
+    "sec",
+    "csc",
+    "cot",
+    "Abs",
+    "Rational",
+}
 
 
 class GymGold(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -41,6 +54,8 @@ def reasoning_gym(settings: VerifierSection, item: VerifyItem) -> Verdict:
         return NO_MARKER
     if not answer:
         return VerdictScored(0.0, expected=expected, rule="empty answer")
+    if answer != expected and _runs_answers(score) and _may_be_code(answer):
+        return VerdictScored(0.0, answer, expected, "the task would run this answer as Python, and it is no formula")
     points = _points(score, answer, entry)
     if isinstance(points, str):
         return VerdictScored(0.0, answer, expected, f"the task cannot read the answer: {points}")
@@ -86,6 +101,24 @@ def _scoring(task: str, options: str) -> Callable[[str, Entry], float]:
     except (TypeError, ValueError, AssertionError) as error:
         raise UnreadableGold(f"the task {task} does not take the options {options}: {error}") from error
     return score
+
+
+@functools.lru_cache(maxsize=64)
+def _runs_answers(score: Callable[[str, Entry], float]) -> bool:
+    """Return whether a task hands answers to Python's `eval`, as `countdown` does through SymPy."""
+    return bool(_EVALUATES.search(inspect.getsource(score)))
+
+
+def _may_be_code(answer: str) -> bool:
+    """Return whether `eval` could do more with an answer than compute.
+
+    It cannot if the only names are letters and mathematical functions. These must get no text, which SymPy would
+    evaluate in turn. Where nothing is called, texts and words in capitals are harmless.
+    """
+    words = {word for word in _WORD.findall(answer) if not re.fullmatch(r".\d*", word)} - _MATHEMATICAL
+    if "(" in answer:
+        return bool(words) or "'" in answer or '"' in answer
+    return not all(map(str.isupper, words))
 
 
 def _points(score: Callable[[str, Entry], float], answer: str, entry: Entry) -> float | str:

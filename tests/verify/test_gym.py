@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import json
+from pathlib import Path
 
 import pytest
 import reasoning_gym
@@ -95,3 +96,25 @@ def test_a_broken_entry_is_unscorable(answer: str, reason: str) -> None:
     assert isinstance(found, VerdictUnscorable)
     assert found.reason.startswith("unreadable gold: ")
     assert reason in found.reason
+
+
+EVALUATING = ["countdown", "puzzle24", "simple_integration", "polynomial_multiplication", "n_queens", "spiral_matrix"]
+
+
+@pytest.mark.parametrize(
+    "task", [*EVALUATING, *(pytest.param(task, marks=pytest.mark.long) for task in TASKS if task not in EVALUATING)]
+)
+def test_no_answer_is_run_as_a_program(task: str, tmp_path: Path) -> None:
+    call = f"open({str(tmp_path / 'written')!r}, 'w').close()"
+    spelled = "+".join(map(repr, call))
+    assert rewards(gold(task), call, f"[{call}]", f"sin({call!r})", f"S({spelled})") == [0.0] * 4
+    assert not any(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize(
+    ("task", "form"),
+    [("countdown", "({})"), ("simple_integration", "({}) * exp(0) + sin(0) * 1e3"), ("puzzle24", " ( {} ) ")],
+)
+def test_a_formula_is_right_in_another_spelling_too(task: str, form: str) -> None:
+    one = gold(task)
+    assert rewards(one, form.format(json.loads(one)["entry"]["answer"])) == [1.0]
