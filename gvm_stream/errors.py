@@ -14,7 +14,7 @@ GvmStreamError
 └── TrainingError    training data that cannot be used, or too many batches without a usable gradient
 
 Every message is one sentence (or a list of them) that says what failed and where, what was found and what was expected.
-Control characters and line breaks in it are escaped, because it may quote what others have written.
+Control characters and line breaks in it are escaped, and secrets left out, because it may quote what others wrote.
 `gvm-stream` prints it without a traceback and exits with its `exit_status`.
 A bad *rollout* is a value (see `allocator.types.Outcome`), never an exception.
 """
@@ -23,6 +23,8 @@ from __future__ import annotations
 
 import json
 import re
+
+from gvm_stream.credentials import hidden
 
 _CONTROL = re.compile("[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
 """Control characters, line breaks, marks that turn the direction of writing around, and halves of characters."""
@@ -44,7 +46,7 @@ class GvmStreamError(Exception):
     exit_status = 1
 
     def __str__(self) -> str:
-        return plain(super().__str__())
+        return plain(hidden(super().__str__()))
 
 
 class ConfigError(GvmStreamError):

@@ -9,6 +9,7 @@ import os
 import re
 import sys
 import uuid
+from collections.abc import Mapping
 from contextlib import suppress
 from importlib.machinery import PathFinder
 from pathlib import Path
@@ -16,6 +17,9 @@ from types import ModuleType
 from typing import Any, TypeVar
 
 import msgspec
+
+from gvm_stream.credentials import map_texts, split_at_references
+from gvm_stream.errors import ConfigError
 
 T = TypeVar("T")
 S = TypeVar("S", bound=msgspec.Struct)
@@ -97,11 +101,25 @@ def subclass(key: str, name: str, found: object, base: type[T]) -> type[T]:
 def with_options(kind: type[S], name: str, key: str, options: dict[str, Any]) -> S:
     """Return an instance of the struct called `name`. Raise ValueError if the `options` of `key` are not its fields."""
     try:
-        return msgspec.convert(options, kind)
+        return msgspec.convert(with_secrets(options, key), kind)
     except msgspec.ValidationError as error:
         text, _, where = str(error).partition(" - at `$")
         fields = ", ".join(kind.__struct_fields__) or "no options"
         raise ValueError(f'{key}{where.rstrip("`")}: {text}; "{name}" has {fields}') from error
+
+
+def with_secrets(options: Mapping[str, Any], key: str) -> dict[str, Any]:
+    """Return the `options` of `key` with the value of each ${env:NAME}. Raise ConfigError if one has none."""
+
+    def value_of(variable: str) -> str:
+        if not (value := os.environ.get(variable, "").strip()):
+            raise ConfigError(f"{key} needs the environment variable {variable}, which is not set")
+        return value
+
+    def filled(text: str) -> str:
+        return "".join(value_of(part) if at % 2 else part for at, part in enumerate(split_at_references(text)))
+
+    return dict(map_texts(filled, dict(options)))
 
 
 @functools.cache

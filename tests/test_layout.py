@@ -33,9 +33,10 @@ DOWNWARDS = (
     "integrations",
     "allocator images",
     "sample forks",
-    "processes files user_code children reward_signal gpu_info wording",
+    "processes files user_code children reward_signal gpu_info wording http_replies",
     "dependencies",
     "errors",
+    "credentials",
 )
 """The folders and modules of docs/architecture.md, each above those that it may import."""
 LEVEL = {name: level for level, names in enumerate(DOWNWARDS) for name in names.split()}
@@ -58,8 +59,7 @@ def imported(tree: ast.AST) -> set[str]:
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
             found |= {alias.name for alias in node.names}
-        elif isinstance(node, ast.ImportFrom):
-            assert node.level == 0, "a relative import"
+        elif isinstance(node, ast.ImportFrom) and not node.level:
             found |= {f"{node.module}.{alias.name}" for alias in node.names}
     return found
 
@@ -113,6 +113,15 @@ def test_the_processes_name_no_optional_method():
 def test_signs_of_ids_and_of_span_versions_are_read_at_the_wire_only():
     sign = re.compile(r"(rollout_id|\.work|\.id) (<|>|>=) 0|spans if (v|version) ")
     assert {folder_of(path) for path, text in SOURCES.items() if sign.search(text)} <= {"sample", "wire"}
+
+
+def test_only_the_inside_of_the_sandbox_has_relative_imports():
+    relative = {
+        path.parent.name
+        for path, tree in trees().items()
+        if any(isinstance(node, ast.ImportFrom) and node.level for node in ast.walk(tree))
+    }
+    assert relative == {"jail"}
 
 
 def test_no_two_classes_share_a_name():

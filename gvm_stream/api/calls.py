@@ -14,6 +14,7 @@ import msgspec
 from gvm_stream.api.staging import STAGING
 from gvm_stream.broker.resuming import FIXED, SPOOL, changes, read_config, unfinished_notice
 from gvm_stream.config import BUDGETS, Config
+from gvm_stream.config.credentials import referenced
 from gvm_stream.config.data import prompt_sources
 from gvm_stream.config.dotted_keys import values_of
 from gvm_stream.config.file import load_config
@@ -68,7 +69,7 @@ class Match(NamedTuple):
 
 
 def call_of(keys: Mapping[str, object], code: str, wanted: Path) -> CallRecord:
-    found = dict(_leaves(_moved(dict(keys), f"{INPUTS}/")))
+    found = dict(_leaves(_moved(referenced(keys), f"{INPUTS}/")))
     for key, value in found.items():
         if not (SOURCE.fullmatch(key) and isinstance(value, str)):
             continue
@@ -156,6 +157,7 @@ def _match(call: CallRecord, keys: Mapping[str, object], folder: Path, wanted: P
         return None
     with suppress(OSError, msgspec.DecodeError):
         before = msgspec.json.decode((folder / CALL).read_bytes(), type=CallRecord)
+        before = msgspec.structs.replace(before, keys=referenced(before.keys))
     if folder != wanted and not (before.output_dir == wanted.name if before else (folder / INPUTS).is_dir()):
         return None
     old, new = dict(_leaves(values_of(config))) if config else {}, call.keys

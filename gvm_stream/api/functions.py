@@ -3,7 +3,7 @@
 cloudpickle saves what the script defines by value, and everything else by its import path. This module adds what makes
 a function behave there as in the script: caches, locks and log files of its own, names that it looks up at run time,
 the values that the script has set in its own modules, and its settings of libraries. The file needs nothing of
-gvm-stream.
+gvm-stream, and reads the functions' secrets from the environment.
 """
 
 from __future__ import annotations
@@ -32,7 +32,9 @@ import cloudpickle
 import msgspec
 import xxhash
 
+from gvm_stream.api.environment_values import LOADER, EnvironmentValues
 from gvm_stream.api.library_settings import patches, settings_code
+from gvm_stream.credentials import with_references
 from gvm_stream.errors import ConfigError
 from gvm_stream.files import write_atomically
 from gvm_stream.fingerprints.bytecode import nested_codes
@@ -45,17 +47,22 @@ SOURCE = """{header}
 import base64
 import contextlib
 import io
+import os
 import pathlib
 import pickle
 import sys
 
 import cloudpickle
 
+{loader}
+
 _first, _last = {first!r}, {last!r}
 sys.path[:] = dict.fromkeys([*_first, *sys.path, *_last])
 _imported = set(sys.modules)
-_saved = pickle.Unpickler(io.BytesIO({content}))
-_functions, (_of_script, _looked_up, _values) = _saved.load(), _saved.load()
+_saved = _Unpickler(io.BytesIO({content}))
+_functions = _saved.load()
+_saved.needs_variables = False  # no function names what follows
+_of_script, _looked_up, _values = _saved.load()
 del _saved
 for _module, _owner, _name, _content in _values:
     _own = None
@@ -64,7 +71,7 @@ for _module, _owner, _name, _content in _values:
             _own = cloudpickle.dumps(getattr(_owner, _name))
         with contextlib.suppress(Exception):
             if _own != _content:
-                setattr(_owner, _name, pickle.loads(_content))
+                setattr(_owner, _name, _Unpickler(io.BytesIO(_content)).load())
 if _of_script:
     _of_script.__globals__.update(_looked_up)
     for _name, _value in _of_script.__globals__.items():  # so that multiprocessing finds them
@@ -77,7 +84,6 @@ SMALL_BYTES = 1 << 20
 """Largest size of a variable of the script that is saved although no function names it."""
 VARIABLE_BYTES = 32 << 20
 """Largest size of a variable of a module that is saved: a tokenizer fits, and a model is left to the import."""
-SECRET_CHARACTERS = 16
 FRESH: Mapping[type, Callable[[], object]] = {
     type(threading.Lock()): threading.Lock,
     type(threading.RLock()): threading.RLock,
@@ -95,8 +101,8 @@ class SavedFunctions(NamedTuple):
 def save_functions(functions: Mapping[str, Callable[..., object]], folder: Path | None = None) -> SavedFunctions:
     """Return the file that defines these names. If they refer to much, such as a model, that is written to `folder`,
     where the file has to be. Raise ConfigError if a function refers to what cannot be saved."""
-    content = io.BytesIO()
-    pickler = _ScriptPickler(content)
+    content, environment = io.BytesIO(), EnvironmentValues()
+    pickler = _ScriptPickler(content, environment)
     try:
         pickler.dump(dict(functions))
     except Exception as error:  # raised by whatever the functions refer to
@@ -106,7 +112,7 @@ def save_functions(functions: Mapping[str, Callable[..., object]], folder: Path 
             "make such objects in a function with @functools.cache, or in a module of their own"
         ) from error
     modules = _with_imported(pickler.modules, pickler.functions)
-    values = [(module.__name__, *variable) for module in modules for variable in _variables(module)]
+    values = [(module.__name__, *variable) for module in modules for variable in _variables(module, environment)]
     scalars = (getattr(owner, name) for _, owner, name, _ in values)
     facts = [*pickler.facts, *map(repr, filter(_is_scalar, scalars))]
     facts += [Path(file).read_text(errors="replace") for file in _files(modules)]
@@ -114,6 +120,11 @@ def save_functions(functions: Mapping[str, Callable[..., object]], folder: Path 
     of_script = next((one for one in pickler.functions if one.__globals__ is script), None)
     looked_up = dict(_small_names(script, pickler.packages)) if pickler.looks_up else {}
     pickler.dump((of_script, looked_up, values))
+    if variable := environment.left_in(content.getvalue()):
+        raise ConfigError(
+            f"reward {', '.join(functions)} holds the value of the environment variable {variable} encoded or in "
+            "part, and the run would save that; expected the value as it is, which the function may then encode"
+        )
     first, last = _import_path()
     if folder and content.tell() > SMALL_BYTES:
         name = f"objects-{xxhash.xxh3_64_hexdigest(content.getbuffer())}.pickle"
@@ -127,9 +138,10 @@ def save_functions(functions: Mapping[str, Callable[..., object]], folder: Path 
             f"processes that run {', '.join(functions)}; apply them inside the function\n"
         )
     settings = textwrap.indent(settings_code(pickler.packages), "    ")
-    header = f"{SAVED}\n{MARK}{msgspec.json.encode(functions_fingerprint(functions)).decode()}"
-    source = SOURCE.format(header=header, first=first, last=last, content=saved, settings=settings)
-    return SavedFunctions(source.encode(), xxhash.xxh3_64_hexdigest(repr(sorted(facts)).encode()))
+    header = f"{SAVED}\n{MARK}{with_references(msgspec.json.encode(functions_fingerprint(functions)).decode())}"
+    source = SOURCE.format(header=header, loader=LOADER, first=first, last=last, content=saved, settings=settings)
+    checksum = xxhash.xxh3_64_hexdigest(repr(sorted(map(with_references, facts))).encode())
+    return SavedFunctions(source.encode(), checksum)
 
 
 @dataclass
@@ -143,11 +155,25 @@ class _Called:
         return self.function, self.arguments
 
 
-class _ScriptPickler(cloudpickle.Pickler):  # type: ignore[misc]
+class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
+    """Pickler that saves no secret of the environment."""
+
+    def __init__(self, file: io.BytesIO, environment: EnvironmentValues | None = None) -> None:
+        super().__init__(file)
+        self._environment = environment
+
+    def persistent_id(self, obj: object) -> object:
+        return self._environment.saved(obj) if self._environment else None
+
+    def reducer_override(self, obj: Any) -> object:  # noqa: ANN401
+        return (getattr, (os, "environ")) if obj is os.environ else super().reducer_override(obj)
+
+
+class _ScriptPickler(_Pickler):
     """Pickler that records the modules and names that it meets."""
 
-    def __init__(self, file: io.BytesIO) -> None:
-        super().__init__(file)
+    def __init__(self, file: io.BytesIO, environment: EnvironmentValues | None = None) -> None:
+        super().__init__(file, environment)
         self.functions: list[FunctionType] = []
         self.modules: set[ModuleType] = set()
         """The user's modules that are imported at loading."""
@@ -244,14 +270,7 @@ def _small_names(script: Mapping[str, object], packages: set[str]) -> Iterator[t
             with suppress(Exception):  # raised by the user's object
                 (trial := _ScriptPickler(_LimitedBuffer(SMALL_BYTES))).dump(value)
                 if trial.packages <= {*packages, *sys.stdlib_module_names, "cloudpickle"}:
-                    yield name, _from_environment(value)
-
-
-def _from_environment(value: object) -> object:
-    """Return what reads a long text from the environment if it is there, so that no API key gets into the file."""
-    long = isinstance(value, str) and len(value) >= SECRET_CHARACTERS
-    variable = next((name for name, text in os.environ.items() if text == value), None) if long else None
-    return _Called(os.getenv, (variable,)) if variable else value
+                    yield name, value
 
 
 def _with_imported(modules: set[ModuleType], functions: list[FunctionType]) -> list[ModuleType]:
@@ -283,12 +302,13 @@ def _files(modules: list[ModuleType]) -> list[str]:
     return [file for module in modules if (file := module.__file__ or "").endswith(".py") and os.path.isfile(file)]
 
 
-def _variables(module: ModuleType) -> Iterator[tuple[object, str, bytes]]:
+def _variables(module: ModuleType, environment: EnvironmentValues) -> Iterator[tuple[object, str, bytes]]:
     """Yield the variables of a module and of its classes, which the script may have set: owner, name and pickled value.
     Those that a function sets together with one that is not saved are left out: a flag such as `loaded` would lie."""
     own = {name: value for name, value in vars(module).items() if not name.startswith("__")}
     defined = {name: one for name, one in own.items() if _is_importable(one) and one.__name__ == name}
-    saved = {name: _pickled(one) for name, one in own.items() if name not in defined and type(one) is not ModuleType}
+    pickled = functools.partial(_pickled, environment=environment)
+    saved = {name: pickled(one) for name, one in own.items() if name not in defined and type(one) is not ModuleType}
     kept = {name for name, content in saved.items() if content}
     for one in defined.values():
         if isinstance(one, FunctionType) and one.__module__ == module.__name__:
@@ -296,15 +316,15 @@ def _variables(module: ModuleType) -> Iterator[tuple[object, str, bytes]]:
             kept -= set() if assigned <= kept else assigned
         elif isinstance(one, type) and one.__module__ == module.__name__ and not issubclass(one, Enum):
             data = [name for name, value in vars(one).items() if name[0] != "_" and not hasattr(value, "__get__")]
-            yield from ((one, name, content) for name in data if (content := _pickled(vars(one)[name])))
+            yield from ((one, name, content) for name in data if (content := pickled(vars(one)[name])))
     yield from ((module, name, saved[name]) for name in sorted(kept))
 
 
-def _pickled(value: object) -> bytes:
-    """Return a value as cloudpickle saves it, or nothing if it is too large or cannot be saved."""
+def _pickled(value: object, environment: EnvironmentValues) -> bytes:
+    """Return a value as cloudpickle saves it, or nothing if it is too large, unsavable or has an encoded secret."""
     with suppress(Exception):  # raised by the user's object
-        cloudpickle.dump(_from_environment(value), content := _LimitedBuffer(VARIABLE_BYTES))
-        return content.getvalue()
+        _Pickler(content := _LimitedBuffer(VARIABLE_BYTES), environment).dump(value)
+        return b"" if environment.left_in(content.getvalue()) else content.getvalue()
     return b""
 
 

@@ -24,6 +24,7 @@ from gvm_stream.broker.sqlite_spool import SqliteSpool
 from gvm_stream.broker.tuning import tune
 from gvm_stream.checks.before_start import check_user_classes
 from gvm_stream.config import Config
+from gvm_stream.config.credentials import require_no_secrets
 from gvm_stream.config.file import Resolved, written
 from gvm_stream.config.origins import Origins
 from gvm_stream.data.prompts import PromptSet
@@ -77,6 +78,8 @@ async def allocate(
         raise ConfigError(
             f'run.dir = "{folder}" holds a run already: continue it with --resume, or choose another folder'
         )
+    else:
+        require_no_secrets(msgspec.to_builtins(config), lambda _: "of the new run")
     metrics, health = Metrics("allocator"), Health(config.stream.silence_s)
     health.waiting_for = "the prompts"
     # The socket is opened first, so that an occupied port is found before any work is done.

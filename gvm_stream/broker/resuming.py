@@ -16,6 +16,7 @@ from gvm_stream.broker.budgets import Spent
 from gvm_stream.broker.comparability import reward_settings
 from gvm_stream.broker.sqlite_spool import SqliteSpool, batches_in
 from gvm_stream.config import BUDGETS, Config
+from gvm_stream.config.credentials import referenced, shown
 from gvm_stream.data.store import load_prompt_set
 from gvm_stream.environments.tools.functions import tool_schemas
 from gvm_stream.errors import ConfigError, DataError, StreamError
@@ -68,18 +69,19 @@ def read_config(path: Path, run: Path | None = None) -> Config | None:
     """Return the configuration in a config.json, or None if it is missing or was written by another version.
     `run` is the run directory, if the file is not at its top."""
     with suppress(OSError, msgspec.DecodeError):
-        return msgspec.convert(with_own_inputs(msgspec.json.decode(path.read_bytes()), run or path.parent), Config)
+        stored = referenced(msgspec.json.decode(path.read_bytes(), type=dict[str, Any]))
+        return msgspec.convert(with_own_inputs(stored, run or path.parent), Config)
     return None
 
 
 def changes(before: Config, now: Config) -> dict[str, str]:
     """Return what differs between two configurations of a run, as a text for each key. Its directory does not count,
-    nor does a file that has been moved."""
+    nor do a file that has been moved and the variable with the judge's key."""
     old, new = dict(_values(before)), dict(_values(now))
     return {
-        key: f"{key} = {_text(new[key])} instead of {_text(value)}"
+        key: f"{key} = {_text(key, new[key])} instead of {_text(key, value)}"
         for key, value in old.items()
-        if new[key] != value and key != "run.dir" and not _moved(value, new[key])
+        if new[key] != value and key not in ("run.dir", "verifier.judge.api_key_env") and not _moved(value, new[key])
     }
 
 
@@ -303,8 +305,8 @@ def _values(section: msgspec.Struct, prefix: str = "") -> Iterator[tuple[str, An
             yield prefix + name, value
 
 
-def _text(value: Any) -> str:  # noqa: ANN401
-    return msgspec.json.encode(value).decode()
+def _text(key: str, value: Any) -> str:  # noqa: ANN401
+    return msgspec.json.encode(shown(value, {key: value})).decode()
 
 
 def _moved(old: Any, new: Any) -> bool:  # noqa: ANN401

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 import msgspec
 import numpy as np
@@ -15,6 +15,7 @@ from gvm_stream.allocator.online import OnlineAllocator
 from gvm_stream.allocator.types import Disposition
 from gvm_stream.broker.history.report import build_report, environment
 from gvm_stream.broker.run_length import spent
+from gvm_stream.config.credentials import shown
 from gvm_stream.metrics import Metrics
 from gvm_stream.metrics.labels import Reason
 from gvm_stream.metrics.table import OUTCOMES, VARIANCES, by_acceptance
@@ -231,7 +232,7 @@ def report(broker: Broker, now: float) -> RunReport:
     )
     found["judged_in_groups"] = bool(state.comparing)
     found["harm"] = state.harm
-    return found
+    return cast("RunReport", shown(found, found["config"]))
 
 
 def allocation(allocator: OnlineAllocator) -> AllocationReport:

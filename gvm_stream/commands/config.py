@@ -26,7 +26,8 @@ def add_command(config: argparse.ArgumentParser) -> None:
 def _config(options: argparse.Namespace, overrides: list[str]) -> int:
     import msgspec
 
-    from gvm_stream.config import derived
+    from gvm_stream.config import Config, derived
+    from gvm_stream.config.credentials import shown
     from gvm_stream.config.dotted_keys import nested, values_of
     from gvm_stream.config.file import resolve_config
     from gvm_stream.config.origins import KeyOrigin
@@ -39,14 +40,19 @@ def _config(options: argparse.Namespace, overrides: list[str]) -> int:
         raise ConfigError("give a configuration file or the directory of a run")
     config, origins = resolve_config(path, overrides)
     preflight(config)
+    values = msgspec.to_builtins(config)
+    if (without_secrets := shown(values, values)) != values:
+        config = msgspec.convert(without_secrets, Config)
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(encoding="utf-8")  # TOML and JSON are, whatever the locale is
     implied = msgspec.to_builtins(derived(config))
     changed, from_recipe = _differences(config)
     origins = {key: origins.get(key, KeyOrigin.DEFAULT) for key in with_options(values_of(config))}
     if options.json:
-        shown = {"config": nested(changed), "from_recipe": from_recipe} if options.diff else {"config": config}
-        sys.stdout.write(plain(msgspec.json.encode({**shown, "derived": implied, "origins": origins}).decode()) + "\n")
+        printed = {"config": nested(changed), "from_recipe": from_recipe} if options.diff else {"config": config}
+        sys.stdout.write(
+            plain(msgspec.json.encode({**printed, "derived": implied, "origins": origins}).decode()) + "\n"
+        )
     elif options.diff:
         sys.stdout.write(_as_toml(changed, from_recipe))
     else:

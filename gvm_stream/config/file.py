@@ -17,8 +17,10 @@ from typing import Any, NamedTuple, TypeVar
 import msgspec
 
 from gvm_stream.config import Config, step_budget
+from gvm_stream.config.credentials import referenced, require_no_secrets
 from gvm_stream.config.dotted_keys import defaults, dotted, implied_keys, merged, nested, values_of
 from gvm_stream.config.error_messages import MAX_UNKNOWN, not_finite, unknown_keys, validation_message
+from gvm_stream.config.judges import OPENAI_KEY
 from gvm_stream.config.limits import MAX_BYTES, TOO_DEEP, check_limits, from_toml
 from gvm_stream.config.origins import KeyOrigin, Origins, read_origins, write_origins
 from gvm_stream.config.overrides import AnyOverrides, Overrides
@@ -35,6 +37,7 @@ log = logging.getLogger(__name__)
 S = TypeVar("S", bound=msgspec.Struct)
 
 LEARNER_CLASSES = ("advantage", "loss", "demonstrations", "optimizer")
+JUDGE_KEY = "verifier.judge.api_key_env"
 
 
 class Resolved(NamedTuple):
@@ -84,7 +87,11 @@ def resolve_config(path: str | os.PathLike[str], overrides: AnyOverrides = ()) -
     raw = with_own_inputs(raw, path.parent) if path.suffix == ".json" else raw
     values = with_options(dotted(raw))
     if of_run := path.suffix == ".json" and len(values) > len(defaults()) / 2:  # a run writes every key
-        raw, origins = resume(values, read_origins(path.parent, values), given)
+        require_no_secrets(typed, partial(given.place, file=str(path)), stored=values)
+        recorded = read_origins(path.parent, values)
+        if _has_former_judge_key(values, recorded):
+            values[JUDGE_KEY] = ""
+        raw, origins = resume(values, recorded, given)
     else:
         origins = origins_of(with_options(dotted(given.apply(raw))), KeyOrigin.FILE)
         origins |= dict.fromkeys(with_options(typed), KeyOrigin.OVERRIDE)
@@ -97,6 +104,12 @@ def resolve_config(path: str | os.PathLike[str], overrides: AnyOverrides = ()) -
     if not of_run:
         _warn_of_other_form(dotted(raw), config, path)
     return Resolved(config, origins)
+
+
+def _has_former_judge_key(values: Mapping[str, Any], origins: Origins) -> bool:
+    """Return whether a stored run names OpenAI's variable only because that was the default for every host."""
+    is_earlier = "verifier.http.api_key_env" not in values
+    return is_earlier and values.get(JUDGE_KEY) == OPENAI_KEY and not origins.get(JUDGE_KEY, KeyOrigin.DEFAULT).is_given
 
 
 def resolve_joining(path: Path, overrides: AnyOverrides = ()) -> Resolved:
@@ -149,11 +162,14 @@ def parse_config(raw: dict[str, Any], source: str, overrides: AnyOverrides = (),
         The frozen configuration. Its paths are as given.
 
     Raises:
-        ConfigError: A key is unknown, or values are wrong or conflict.
+        ConfigError: A key is unknown, or values are wrong, conflict or hold a secret.
     """
     given = Overrides.of(overrides)
     place = partial(given.place, file=source)
     check_limits(raw, (), place)
+    raw = referenced(raw)
+    if with_recipe:
+        require_no_secrets(raw, place)
     if unknown := list(islice(unknown_keys(raw, place), MAX_UNKNOWN)):
         raise ConfigError(
             " Also: ".join(one if one.endswith("?") or one is unknown[-1] else f"{one}." for one in unknown)

@@ -9,7 +9,9 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from gvm_stream.errors import ConfigError
+from gvm_stream.config.credentials import key_in, variable_problem
+
+OPENAI_KEY = "OPENAI_API_KEY"
 
 
 class JudgeSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -23,8 +25,9 @@ class JudgeSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         ),
     ] = "score"
     api_key_env: Annotated[
-        str, Meta(description="Environment variable with the API key. The default one may be unset.")
-    ] = "OPENAI_API_KEY"
+        str,
+        Meta(description="Environment variable with the API key. Empty: OPENAI_API_KEY for OpenAI's API, else no key."),
+    ] = ""
     options: Annotated[
         dict[str, Any], Meta(description="Further fields of a request, such as temperature or max_completion_tokens.")
     ] = {}
@@ -70,12 +73,21 @@ class RewardModelSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unkno
     ] = "auto"
 
 
+def is_openai(url: str) -> bool:
+    """Return whether a URL is of OpenAI's own API, or of one of its regions, over HTTPS."""
+    return bool(re.match(r"https://([a-z]+\.)?api\.openai\.com(:443)?(/|$)", url, re.IGNORECASE))
+
+
+def key_variable(judge: JudgeSection) -> str:
+    """Return the environment variable with the key of the judge, or an empty string if it gets none."""
+    return judge.api_key_env or (OPENAI_KEY if is_openai(judge.url) else "")
+
+
 def api_key(judge: JudgeSection) -> str:
     """Return the key of the judge. Raise ConfigError if a variable that the user has named has none."""
-    key = os.environ.get(judge.api_key_env, "").strip()
-    if not key and judge.api_key_env != JudgeSection().api_key_env:
-        raise ConfigError(f'verifier.judge.api_key_env = "{judge.api_key_env}": expected the API key in this variable')
-    return key
+    if judge.url and judge.api_key_env:
+        return key_in(judge.api_key_env, "verifier.judge.api_key_env")
+    return os.environ.get(key_variable(judge), "").strip()
 
 
 def judge_problem(judge: JudgeSection) -> str:
@@ -93,8 +105,8 @@ def judge_problem(judge: JudgeSection) -> str:
     for key in ("model", "rubric"):
         if not getattr(judge, key).strip():
             return f'verifier.judge.{key} is empty; the verifier "judge" needs a text there'
-    if not re.fullmatch(r"[A-Z_][A-Z0-9_]*", judge.api_key_env):
-        return "verifier.judge.api_key_env must be the name of an environment variable in capitals, not the key itself"
+    if problem := variable_problem(judge.api_key_env, "verifier.judge.api_key_env"):
+        return problem
     for name in sorted(judge.options.keys() & {"model", "messages", "stream", "n", "api_key"}):
         return f"verifier.judge.options.{name} cannot be set: gvm-stream does"
     return ""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Callable, Iterable
 from pathlib import PurePath
@@ -11,6 +12,7 @@ import msgspec
 from msgspec import Meta
 
 from gvm_stream.config.code import CodeSection as CodeSection
+from gvm_stream.config.credentials import key_in, variable_problem
 from gvm_stream.config.judges import JudgeSection, RewardModelSection, judge_problem
 
 VerifierKind = Literal[
@@ -69,6 +71,9 @@ class HttpSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
         Meta(
             description="URL of the reward service, which gets a POST request with JSON (prompt id, response, answer)."
         ),
+    ] = ""
+    api_key_env: Annotated[
+        str, Meta(description="Environment variable with a token, which is sent as `Authorization: Bearer`.")
     ] = ""
     timeout_s: Annotated[float, Meta(gt=0, description="Time limit of one request, in seconds.")] = 5.0
     retries: Annotated[
@@ -236,6 +241,16 @@ def functions_of(verifier: VerifierSection) -> dict[str, tuple[str, float]]:
     }
 
 
+def service_token(http: HttpSection) -> str:
+    """Return the token of the reward service, if it gets one. Raise ConfigError if its variable has none."""
+    return key_in(http.api_key_env, "verifier.http.api_key_env") if http.url and http.api_key_env else ""
+
+
+def named_keys(verifier: VerifierSection) -> list[str]:
+    """Return the keys in the variables that the section names. They are secrets, whatever they look like."""
+    return [os.environ.get(one.api_key_env, "").strip() for one in (verifier.judge, verifier.http)]
+
+
 def with_function_files(verifier: VerifierSection, change: Callable[[str], str]) -> VerifierSection:
     """Return the section with `change` applied to the path of each file that holds a function, class or model."""
 
@@ -315,6 +330,8 @@ def verifier_problem(verifier: VerifierSection, kinds: Iterable[str]) -> str:
             return (
                 f'verifier.http.url = "{verifier.http.url}" must be http://... or https://... for the verifier "http"'
             )
+        elif kind == "http" and (problem := variable_problem(verifier.http.api_key_env, "verifier.http.api_key_env")):
+            return problem
     return ""
 
 

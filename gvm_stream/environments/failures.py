@@ -6,6 +6,7 @@ import re
 from traceback import extract_tb, format_exception
 from typing import Literal
 
+from gvm_stream.credentials import hidden
 from gvm_stream.environments.messages import EpisodeEnded, encodable
 from gvm_stream.environments.tools.results import UnsupportedResult
 from gvm_stream.verify.faults import causes, fault_of_error
@@ -31,7 +32,7 @@ def failed(error: BaseException) -> EpisodeEnded:
     return EpisodeEnded(
         rollout=0,
         problem=encodable(f"{name}: {describe(inner)}"[:MAX_PROBLEM]),
-        traceback=encodable("".join(format_exception(error))[-MAX_TRACEBACK:]),
+        traceback=encodable(hidden("".join(format_exception(error)))[-MAX_TRACEBACK:]),
         origin=encodable(f"{name} {last.filename}:{last.lineno}"),
         blame=_blame(classes),
         fault=fault,
@@ -42,7 +43,9 @@ def reported(problem: str) -> EpisodeEnded:
     """Return the end of a rollout whose error an environment has caught, and names only in a text."""
     down = re.search(r"Connect(ion)?\w*Error", problem)
     blame = _blame(set() if down else {*re.findall(r"\w+", problem)})
-    return EpisodeEnded(rollout=0, problem=" ".join(problem.split()), blame=blame, fault="error" if down else "")
+    return EpisodeEnded(
+        rollout=0, problem=" ".join(hidden(problem).split()), blame=blame, fault="error" if down else ""
+    )
 
 
 def _blame(classes: set[str]) -> Literal["", "limit", "mistake"]:
@@ -51,6 +54,6 @@ def _blame(classes: set[str]) -> Literal["", "limit", "mistake"]:
 
 def describe(error: BaseException) -> str:
     """Return an error on one line, with its cause."""
-    text = " ".join(str(error).split()) or type(error).__name__
+    text = " ".join(hidden(str(error)).split()) or type(error).__name__
     cause = error.__cause__
-    return f"{text} ({describe(cause)})" if cause is not None and str(cause) not in text else text
+    return f"{text} ({describe(cause)})" if cause is not None and hidden(str(cause)) not in text else text

@@ -15,7 +15,7 @@ from itertools import count
 import msgspec
 
 from gvm_stream.environments import messages as m
-from gvm_stream.verify.frames import frame, read_frame
+from gvm_stream.verify.frames import frame, frame_without_secrets, read_frame
 
 Reply = m.TurnCompletion | m.ChatResponse
 
@@ -40,8 +40,10 @@ class ProducerLink:
         """The rollout and the reply of each open turn."""
 
     def send(self, message: m.FromEnvironment) -> None:
+        """Tasks are sent as they are, since they come back to be played."""
+        content = frame(message) if isinstance(message, m.Tasks) else frame_without_secrets(message)
         with self._sending, suppress(BrokenPipeError):  # `read` sees the end, too
-            self._out.write(frame(message))
+            self._out.write(content)
             self._out.flush()
 
     def read(self, deliver: Callable[[m.ToEnvironment | None], object]) -> None:

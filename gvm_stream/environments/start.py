@@ -23,6 +23,7 @@ from gvm_stream.forks.request import VARIABLE, off
 from gvm_stream.models.files import base_of, holder_of, small_files, split_revision
 from gvm_stream.models.tokens import TOKENIZER, named_end_tokens, read_template
 from gvm_stream.processes.program import module_command
+from gvm_stream.user_code import with_secrets
 from gvm_stream.verify.frames import frame, read_frame
 
 WORKER = "gvm_stream.environments.worker"
@@ -40,9 +41,9 @@ def setup_of(config: Config) -> m.Setup:
     template = read_template(config.data.chat_template)
     return m.Setup(
         id=environment.id,
-        args=environment.args,
-        heldout_args=environment.heldout_args,
-        options=environment.options,
+        args=with_secrets(environment.args, "environment.args"),
+        heldout_args=with_secrets(environment.heldout_args, "environment.heldout_args"),
+        options=with_secrets(environment.options, "environment.options"),
         renderer=environment.renderer,
         size=environment.size,
         model=name,

@@ -25,6 +25,7 @@ from typing import Any
 
 import xxhash
 
+from gvm_stream.credentials import secret_variables
 from gvm_stream.fingerprints.bytecode import (
     Name,
     accesses,
@@ -54,7 +55,6 @@ PLAIN_BASES = ("abc", "argparse", "builtins", "types", "typing")
 READS_ALL = frozenset({"__dict__", "asdict", "astuple", "attrgetter", "getattr", "vars"})
 """Names by which code reads attributes that it does not name."""
 FORMAT_FIELD = re.compile(r"\{\w*\.([\w.]+)")
-SECRET = re.compile("API_?KEY|(TOKEN|SECRET|PASSWORD)$")
 
 
 def functions_fingerprint(functions: Mapping[str, object]) -> tuple[Fingerprint, References]:
@@ -68,7 +68,7 @@ class _Walk:
         """`survey` is a first walk, which has found all code."""
         self._survey, self._changing = survey, survey.changing() if survey else set()
         self._keys = constant_keys(survey.scoring_codes() if survey else ())
-        self._secrets = {text: name for name, text in os.environ.items() if SECRET.search(name) and len(text) >= 16}
+        self._secrets = secret_variables()
         self._seen: dict[int, tuple[object, str]] = {}
         """Checksums by id. The objects are kept so that no id is used twice."""
         self._functions: list[FunctionType] = []
@@ -124,8 +124,11 @@ class _Walk:
             self._texts.add(text := str(value))
             if "{" in text:
                 self._called.update(".".join(FORMAT_FIELD.findall(text)).split("."))
-            return self._secrets.get(text) or repr(text)
+            named = self._with_names(text)
+            return named if named != text and named in self._secrets else repr(named)
         if type(value) is bytes:
+            for variable, secret in self._secrets.items():
+                value = value.replace(os.fsencode(secret), os.fsencode(variable))
             return xxhash.xxh3_64_hexdigest(value)
         if id(value) not in self._seen:
             self._seen[id(value)] = value, "itself"
@@ -135,6 +138,12 @@ class _Walk:
                 content = self._unknown(value, name)
             self._seen[id(value)] = value, checksum_of(type(value).__name__, content)
         return self._seen[id(value)][1]
+
+    def _with_names(self, text: str) -> str:
+        """Return a text with the names of variables in the place of their secrets. A new key makes no other reward."""
+        for variable, secret in self._secrets.items():
+            text = text.replace(secret, variable)
+        return text
 
     def _content(self, value: Any, name: str) -> object:  # noqa: ANN401
         if isinstance(value, FunctionType | type | ModuleType):

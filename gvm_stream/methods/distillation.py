@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -15,9 +16,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from gvm_stream.allocator.arrays import Floats
 from gvm_stream.config import Config
+from gvm_stream.credentials import hidden
 from gvm_stream.dependencies.installed import install_advice
 from gvm_stream.errors import ConfigError, ModelError
 from gvm_stream.estimators.losses import TeacherLogprobs, reverse_kl
+from gvm_stream.http_replies import ENCODINGS, UnreadableReply, read_body, scores_limit
 from gvm_stream.methods.base import Forward, LearnerContext, LearnerMethod, OptimizerStep
 from gvm_stream.models.content import token_ids
 from gvm_stream.models.files import small_files
@@ -220,7 +223,7 @@ class ServerTeacher:
         row = [*sample.prompt_ids.tolist(), *sample.response_ids.tolist()]
         known = [token if token < self._shared else 0 for token in row]
         body = {"model": self._name, "prompt": known, "max_tokens": 1, "prompt_logprobs": self._top_k}
-        found = self._ask(client, "POST", "v1/completions", body)["choices"][0]["prompt_logprobs"]
+        found = self._ask(client, "POST", "v1/completions", body, len(row))["choices"][0]["prompt_logprobs"]
         result = []
         for position in sample.prompt_ids.size + sample.loss_mask.nonzero()[0]:
             scores = {int(token): entry["logprob"] for token, entry in found[position].items()}
@@ -229,17 +232,21 @@ class ServerTeacher:
             result.append((scores.get(row[position], UNKNOWN_LOGPROB), best, [scores[token] for token in best]))
         return result
 
-    def _ask(self, client: httpx2.Client, method: str, route: str, body: dict[str, Any] | None) -> Any:  # noqa: ANN401
+    def _ask(self, client: httpx2.Client, method: str, route: str, body: dict[str, Any] | None, tokens: int = 0) -> Any:  # noqa: ANN401
+        """`tokens` is the number of those that the reply scores."""
         import httpx2
 
         try:
-            answer = client.request(method, f"{self._url}/{route}", json=body)
+            with client.stream(method, f"{self._url}/{route}", json=body, headers=ENCODINGS) as answer:
+                content = read_body(answer, scores_limit(tokens, self._top_k))
+        except UnreadableReply as error:
+            raise ModelError(f"the teacher {self._url} has sent {error}") from error
         except httpx2.HTTPError as error:
             reason = str(error) or type(error).__name__
             raise ModelError(f"the teacher {self._url} cannot be reached: {reason}") from error
         if answer.status_code != httpx2.codes.OK:
             raise ModelError(
                 f"the teacher {self._url} answers {route} with status {answer.status_code}: "
-                f"{' '.join(answer.text.split())[:300]}"
+                f"{' '.join(hidden(content.decode(errors='replace')).split())[:300]}"
             )
-        return answer.json()
+        return json.loads(content)

@@ -22,6 +22,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from gvm_stream.config import TrackerName
+from gvm_stream.config.credentials import shown
+from gvm_stream.credentials import hidden
 from gvm_stream.dependencies.installed import install_advice
 from gvm_stream.errors import ConfigError, plain
 
@@ -56,6 +58,8 @@ class Tracked(NamedTuple):
 def open_trackers(names: Sequence[TrackerName], tracked: Tracked) -> Iterator[Log]:
     """Yield a function that logs to the trackers in `names` while the block runs. Raise ConfigError if one of them is
     not installed."""
+    config = tracked.config
+    tracked = tracked._replace(config=shown(dict(config), config))
     with ExitStack() as stack:
         logs = []
         for name in names:
@@ -94,6 +98,7 @@ def _tensorboard(tracked: Tracked) -> Iterator[Log]:
 
 @contextmanager
 def _wandb(tracked: Tracked) -> Iterator[Log]:
+    sys.argv[1:] = map(hidden, sys.argv[1:])  # W&B records the command line, which has been read by now
     wandb = import_module("wandb")
     own, usual = wandb.setup().settings, wandb.Settings()
     patience = {key: s for key, s in WANDB_PATIENCE_S.items() if getattr(own, key, 0) == getattr(usual, key, None)}

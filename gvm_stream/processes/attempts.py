@@ -19,6 +19,7 @@ from pathlib import Path
 
 import msgspec
 
+from gvm_stream.credentials import hidden
 from gvm_stream.dependencies.installed import versions
 from gvm_stream.errors import GvmStreamError, StreamError
 
@@ -127,8 +128,8 @@ def failure_of(error: BaseException) -> Failure:
     first = [error, *_causes(error)][-1]
     if isinstance(first, ImportError) and str(first) not in cause:  # transformers reports a lazy import in its place
         cause += f" ({type(first).__name__}: {first})"
-    cause = " ".join(cause.split()).encode(errors="replace").decode()
-    return Failure(cause, tuple(sorted(modules)), isinstance(error, StreamError), ascii(_origin(error)))
+    cause = " ".join(hidden(cause).split()).encode(errors="replace").decode()
+    return Failure(cause, tuple(sorted(modules)), isinstance(error, StreamError), hidden(ascii(_origin(error))))
 
 
 def _origin(error: BaseException) -> BaseException:

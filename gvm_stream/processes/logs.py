@@ -22,6 +22,7 @@ from typing import Any, Literal
 
 import msgspec
 
+from gvm_stream.credentials import hidden
 from gvm_stream.errors import GvmStreamError, plain
 
 Format = Literal["human", "json"]
@@ -60,7 +61,7 @@ class PlainFormatter(logging.Formatter):
     """Writes only the message, for a command that somebody is watching."""
 
     def format(self, record: logging.LogRecord) -> str:
-        return plain(super().format(record))
+        return plain(hidden(super().format(record)))
 
 
 class ProcessLog(logging.StreamHandler[Any]):
@@ -79,7 +80,8 @@ class ProcessLog(logging.StreamHandler[Any]):
 
     def format(self, record: logging.LogRecord) -> str:
         left_out = self._written[record.pathname, record.lineno].take_left_out()
-        error = "".join(traceback.format_exception(record.exc_info[1])) if record.exc_info else ""
+        message = hidden(record.getMessage())
+        error = hidden("".join(traceback.format_exception(record.exc_info[1]))) if record.exc_info else ""
         if self._form == "json":
             event = _Event(
                 time=datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds"),
@@ -88,7 +90,7 @@ class ProcessLog(logging.StreamHandler[Any]):
                 role=self._role,
                 version=self.version,
                 logger=record.name,
-                message=record.getMessage(),
+                message=message,
                 left_out=left_out,
                 error=error,
             )
@@ -96,7 +98,7 @@ class ProcessLog(logging.StreamHandler[Any]):
         clock = time.strftime("%H:%M:%S", time.localtime(record.created))
         version = "" if self.version is None else f" v{self.version}"
         more = f" ({left_out} like it left out)" if left_out else ""
-        line = f"{clock} {self._process}{version} {record.levelname[0]} {record.getMessage()}{more}"
+        line = f"{clock} {self._process}{version} {record.levelname[0]} {message}{more}"
         return "\n  ".join(map(plain, [line, *error.splitlines()]))
 
     def close(self) -> None:

@@ -13,6 +13,8 @@ from contextlib import contextmanager, suppress
 from functools import cache
 from pathlib import Path
 
+from gvm_stream.credentials import hide_in_output, without_values
+
 RARELY = 10_000
 """Number of new objects after which Python looks for garbage."""
 
@@ -37,6 +39,8 @@ def run_program(main: Callable[[], int]) -> int:
     exception, it ends as usual.
     """
     _replace_closed_streams()
+    hide_in_output(sys.stdout, without_values)  # results, such as responses, keep their URLs
+    hide_in_output(sys.stderr)
     gc.set_threshold(RARELY)
     os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")  # torch takes huge pages, which a new tensor gets faster
     statuses = _statuses()

@@ -29,9 +29,12 @@ from gvm_stream.broker.resuming import (
 )
 from gvm_stream.checks.before_start import runs_programs
 from gvm_stream.config import Config, StreamSection
+from gvm_stream.config.credentials import OWN_OPTIONS, require_no_secrets
+from gvm_stream.config.dotted_keys import values_of
 from gvm_stream.config.file import Resolved, written
 from gvm_stream.config.judges import api_key
 from gvm_stream.config.origins import Origins
+from gvm_stream.config.verifier import service_token
 from gvm_stream.display.progress import NO_EXTRA, ExtraOutput, Progress
 from gvm_stream.errors import ConfigError, DataError, StreamError, plain
 from gvm_stream.files import INPUTS, numbered_folders, require_access, write_atomically
@@ -51,7 +54,8 @@ from gvm_stream.runner.gpus.placement import (
 from gvm_stream.runner.preflight import preflight
 from gvm_stream.runner.supervisor import Supervisor
 from gvm_stream.sizing.weights_folder import delete_published
-from gvm_stream.verify.code.protection import protection, require_sandbox
+from gvm_stream.user_code import with_secrets
+from gvm_stream.verify.code.confinement import require_sandbox
 from gvm_stream.wire.sockets import bind_router
 from gvm_stream.wording import COMMAND_LINE, Wording
 
@@ -114,15 +118,13 @@ def check_run(config: Config, resume: Path | None, *, decided: bool = False) -> 
     """Raise GvmStreamError if the run is refused. No file changes. A configuration that has just been `decided`, as by
     `init`, has passed `preflight`."""
     changes = check_resume(config, resume, with_learner=True) if resume else []
+    _check_secrets(config, new=not resume)
     if not decided:
         preflight(config)
         require_model(config.model.source)
-    api_key(config.verifier.judge)
     check_address(config.stream)
     if runs_programs(config):
         require_sandbox()
-    elif config.data.verifier_column and (problem := protection().refusal or protection().lacks):
-        log.warning('for rows whose data.verifier_column is "code", %s', problem)
     uses_gpus = config.producer.engine == "vllm" or {config.learner.device, config.producer.device} != {"cpu"}
     gpus = visible_gpus() if uses_gpus else []
     if not gpus and config.learner.device != "cpu" and has_local_engines(config):
@@ -131,6 +133,17 @@ def check_run(config: Config, resume: Path | None, *, decided: bool = False) -> 
             "them in learner.device and producer.device, and give a vLLM that shares one a gpu_memory_utilization"
         )
     return Start(changes, place(config, gpus, ["learner.lora_rank"] if resume else ()))
+
+
+def _check_secrets(config: Config, *, new: bool) -> None:
+    """Raise ConfigError if a variable with a secret is not set, or if a new run would save one of a stored run."""
+    values = values_of(config)
+    if new:
+        require_no_secrets(values, lambda _: "of the new run")
+    api_key(config.verifier.judge)
+    service_token(config.verifier.http)
+    for key in (prefix.rstrip(".") for prefix in OWN_OPTIONS):
+        with_secrets(values[key], key)
 
 
 def supervise(

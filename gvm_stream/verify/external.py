@@ -14,10 +14,13 @@ from pathlib import PurePath
 import msgspec
 from msgspec.structs import replace
 
-from gvm_stream.config import HttpSection, VerifierSection
-from gvm_stream.config.verifier import FUNCTION, functions_of
+from gvm_stream.config import VerifierSection
+from gvm_stream.config.credentials import secrets_to_hide
+from gvm_stream.config.verifier import FUNCTION, functions_of, service_token
+from gvm_stream.credentials import hidden, map_texts
 from gvm_stream.errors import ConfigError
-from gvm_stream.user_code import import_class, with_options
+from gvm_stream.http_replies import open_url, too_large
+from gvm_stream.user_code import import_class, with_options, with_secrets
 from gvm_stream.verify.parts.messages import PartCall, PartResult
 from gvm_stream.verify.parts.retry import RequestFailure, RetryPolicy
 from gvm_stream.verify.reward.result import figures, read_result, shortened
@@ -77,7 +80,8 @@ async def awaited_function(settings: VerifierSection, part: str, items: Sequence
     remarks: list[list[str]] = [[] for _ in items]
     collect_wandb_log(logged)
     try:
-        values = await results(path, items, settings.function_kwargs, logged, remarks)
+        options = with_secrets(settings.function_kwargs, "verifier.function_kwargs")
+        values = await results(path, items, options, logged, remarks)
     except (asyncio.CancelledError, GeneratorExit, KeyboardInterrupt, SystemExit):
         raise
     except BaseException as error:  # such as the time-out of math_verify; no response is wrong for it
@@ -99,7 +103,10 @@ class HttpVerifier:
     """Takes the `reward` in the JSON reply to a POST request with {"prompt", "response", "answer"}."""
 
     def __init__(self, settings: VerifierSection) -> None:
-        self._options = settings.http
+        """Raise ConfigError if the token is missing."""
+        self._options, self._token = settings.http, service_token(settings.http)
+        self._secrets = [self._token, *secrets_to_hide({"verifier.http.url": settings.http.url})]
+        self._name = self._hidden(settings.http.url)
         self._policy = RetryPolicy(
             retries=settings.http.retries,
             total_s=SHARE_OF_TIME * settings.timeout_s,
@@ -112,12 +119,44 @@ class HttpVerifier:
 
     async def verdict(self, item: VerifyItem) -> Verdict:
         body = msgspec.json.encode({"prompt": item.prompt, "response": item.response, "answer": item.answer})
-        reply: bytes | RequestFailure = await self._policy.call(
-            lambda left: asyncio.to_thread(_post, self._options, body, left)
-        )
+        reply: bytes | RequestFailure = await self._policy.call(lambda left: asyncio.to_thread(self._post, body, left))
         if isinstance(reply, RequestFailure):
-            return VerdictUnscorable(f"{self._options.url}: {reply.reason}", "external", reply.fault)
-        return _read_reply(self._options.url, reply)
+            return VerdictUnscorable(f"{self._name}: {reply.reason}", "external", reply.fault)
+        return self._read(reply)
+
+    def _post(self, body: bytes, max_s: float) -> bytes | RequestFailure:
+        request = urllib.request.Request(
+            self._options.url, data=body, headers={"Content-Type": "application/json", "Accept": "application/json"}
+        )
+        if self._token:
+            request.add_unredirected_header("Authorization", f"Bearer {self._token}")
+        try:
+            with open_url(request, min(self._options.timeout_s, max_s)) as reply:
+                read = reply.read(LONGEST_REPLY + 1)
+            return read if len(read) <= LONGEST_REPLY else RequestFailure(str(too_large(LONGEST_REPLY)), retry=False)
+        except urllib.error.HTTPError as error:
+            words = ""
+            with error, suppress(OSError, http.client.HTTPException):
+                words = self._hidden(error.read(LONGEST_REPLY).decode(errors="replace"))
+            return RequestFailure.of_reply(
+                error.code, words, {name.lower(): value for name, value in error.headers.items()}
+            )
+        except (OSError, http.client.HTTPException) as error:
+            unsent = isinstance(error, urllib.error.URLError)
+            return RequestFailure(
+                self._hidden(f"{type(error).__name__}: {error}"), "unavailable" if unsent else "error"
+            )
+
+    def _read(self, reply: bytes) -> Verdict:
+        try:
+            reward = msgspec.json.decode(reply, type=_Reply).reward
+            others = {key: value for key, value in msgspec.json.decode(reply).items() if key != "reward"}
+            return read_result(map_texts(self._hidden, others) | {"score": reward}, f"{self._name} replied")
+        except msgspec.DecodeError as error:
+            return VerdictUnscorable(f'{self._name}: the reply is not JSON with a number "reward": {error}', "external")
+
+    def _hidden(self, text: str) -> str:
+        return hidden(text, *self._secrets)
 
 
 def http_service(settings: VerifierSection, item: VerifyItem) -> Verdict:
@@ -125,37 +164,8 @@ def http_service(settings: VerifierSection, item: VerifyItem) -> Verdict:
     return asyncio.run(HttpVerifier(settings).verdict(item))
 
 
-def _post(options: HttpSection, body: bytes, max_s: float) -> bytes | RequestFailure:
-    request = urllib.request.Request(
-        options.url, data=body, headers={"Content-Type": "application/json", "Accept": "application/json"}
-    )
-    try:
-        with urllib.request.urlopen(request, timeout=min(options.timeout_s, max_s)) as reply:
-            read: bytes = reply.read(LONGEST_REPLY)
-            return read
-    except urllib.error.HTTPError as error:
-        words = ""
-        with error, suppress(OSError, http.client.HTTPException):
-            words = error.read(LONGEST_REPLY).decode(errors="replace")
-        return RequestFailure.of_reply(
-            error.code, words, {name.lower(): value for name, value in error.headers.items()}
-        )
-    except (OSError, http.client.HTTPException) as error:
-        unsent = isinstance(error, urllib.error.URLError)
-        return RequestFailure(f"{type(error).__name__}: {error}", "unavailable" if unsent else "error")
-
-
 class _Reply(msgspec.Struct):
     reward: bool | float
-
-
-def _read_reply(url: str, reply: bytes) -> Verdict:
-    try:
-        reward = msgspec.json.decode(reply, type=_Reply).reward
-        others = {key: value for key, value in msgspec.json.decode(reply).items() if key != "reward"}
-        return read_result(others | {"score": reward}, f"{url} replied")
-    except msgspec.DecodeError as error:
-        return VerdictUnscorable(f'{url}: the reply is not JSON with a number "reward": {error}', "external")
 
 
 def own_verifier(settings: VerifierSection) -> Verifier:

@@ -24,11 +24,15 @@ _NO_CREDIT = re.compile(
     r"|budget_exceeded|out of credits",
     re.IGNORECASE,
 )
+_TOO_LARGE = re.compile(r"request[_ ]too[_ ]large", re.IGNORECASE)
+"""OpenAI's words, with status 429, for a request above the account's tokens per minute. No pause helps."""
 
 
 def fault_of_reply(status: int, body: str) -> Fault:
     if status < 500 and _NO_CREDIT.search(body):
         return "account"
+    if status < 500 and _TOO_LARGE.search(body):
+        return "declined"
     return _BY_STATUS.get(status, "error" if status >= 500 else "")
 
 

@@ -7,6 +7,8 @@ from typing import Protocol
 
 import msgspec
 
+from gvm_stream.credentials import has_secret, map_texts, without_values
+
 READY = b"ready\n"
 """Bytes that a template process writes when it is ready to give out workers."""
 HEADER = 4
@@ -19,6 +21,13 @@ class Readable(Protocol):
 def frame(message: object) -> bytes:
     content = msgspec.msgpack.encode(message)
     return len(content).to_bytes(HEADER, "big") + content
+
+
+def frame_without_secrets(message: object, *others: str) -> bytes:
+    """Return the frame of a message from the user's code, whose texts may quote a secret, or one of `others`."""
+    if not has_secret(whole := frame(message), *others):
+        return whole
+    return frame(map_texts(lambda text: without_values(text, *others), msgspec.msgpack.decode(whole[HEADER:])))
 
 
 def content_length(header: bytes) -> int:

@@ -2,24 +2,24 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import sys
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
+
+from gvm_stream.credentials import hidden, hide_in_output
 
 MAX_BYTES = 4 << 20
 """Size at which the file gets the suffix .1, in place of the older one."""
 
 
 class Output:
-    def __init__(self, path: str, secret: str) -> None:
-        """Without a `path`, the output is discarded. `secret` is left out of it."""
-        self._path, self._secret = Path(path) if path else None, secret.strip().encode()
+    def __init__(self, path: str, keys: Sequence[str]) -> None:
+        """Without a `path`, the output is discarded. Secrets are left out of it, and so are `keys`."""
+        self._path, self._keys = Path(path) if path else None, keys
         self.pipe, self._sink = os.pipe()
         os.set_blocking(self.pipe, False)
-        kept = logging.StreamHandler(os.fdopen(os.dup(2), "w"))  # the warnings of a sandbox that a function opens
-        logging.getLogger("gvm_stream.verify.code").addHandler(kept)
         with open(os.devnull, "w") as nowhere:
             for standard in (1, 2):
                 os.dup2(nowhere.fileno(), standard)
@@ -31,6 +31,7 @@ class Output:
             for standard in (1, 2):
                 os.dup2(self._sink, standard)
             sys.stdout = sys.stderr = os.fdopen(self._sink, "w", 1, encoding="utf-8", errors="backslashreplace")
+            hide_in_output(sys.stdout)  # `save` may get a long text in pieces, with half a secret in each
 
     def save(self) -> None:
         """Append what is in the pipe to the file. No verdict depends on it, so a full disk is ignored."""
@@ -41,4 +42,4 @@ class Output:
                 if self._path.exists() and self._path.stat().st_size + len(content) > MAX_BYTES:
                     self._path.replace(f"{self._path}.1")
                 with self._path.open("ab") as file:
-                    file.write(content.replace(self._secret, b"***") if self._secret else content)
+                    file.write(os.fsencode(hidden(os.fsdecode(content), *self._keys)))

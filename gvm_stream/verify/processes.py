@@ -21,7 +21,7 @@ from anyio.streams.buffered import BufferedByteReceiveStream
 from gvm_stream.config import VerifierSection
 from gvm_stream.errors import ConfigError, StreamError
 from gvm_stream.processes.program import module_command
-from gvm_stream.verify.code.protection import require_sandbox
+from gvm_stream.verify.code.confinement import require_sandbox
 from gvm_stream.verify.frames import READY, frame, split_frames
 from gvm_stream.verify.parts.messages import Greeting, PartCall, PartResult, Service
 from gvm_stream.verify.verdict import Verdict, VerifyItem
@@ -121,13 +121,11 @@ class Template:
         self._folder: tempfile.TemporaryDirectory[str] | None = None
         self._talking = anyio.Lock()
         self._closed = False
-        self._isolate: bool | None = None
-        """Whether programs get namespaces, once there are any."""
 
     async def prepare(self, kinds: Set[str]) -> bool:
         """Prepare later workers for these kinds of verifiers. Return True if earlier workers lack one of them."""
-        if "code" in kinds - self._kinds:  # a weaker sandbox is reported here; the workers' output is discarded
-            self._isolate = await anyio.to_thread.run_sync(require_sandbox)
+        if "code" in kinds - self._kinds:
+            await anyio.to_thread.run_sync(require_sandbox)
         new = kinds - self._kinds
         self._kinds |= new
         if new and self._process is not None:
@@ -203,7 +201,7 @@ class Template:
     async def _tell(self, process: anyio.abc.Process, kinds: Set[str]) -> None:
         assert process.stdin is not None
         for kind in sorted(kinds):
-            await process.stdin.send(frame((kind, self._isolate)))
+            await process.stdin.send(frame(kind))
 
     async def _connect(self, parts: tuple[str, ...]) -> WorkerProcess:
         with anyio.fail_after(LOAD_S if parts or self._settings.runs_user_code else START_S):

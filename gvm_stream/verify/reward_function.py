@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, TypeVar, cast
 
 from gvm_stream.config.verifier import FUNCTION, MODEL_KINDS, VerifierSection, functions_of, used_kinds
 from gvm_stream.errors import ConfigError
-from gvm_stream.user_code import NotImportable, forget_imports, import_path
+from gvm_stream.user_code import NotImportable, forget_imports, import_path, with_secrets
 from gvm_stream.verify.reward.columns import decode_columns, encode_columns
 from gvm_stream.verify.reward.logged import Logged
 from gvm_stream.verify.reward.signature import (
@@ -57,6 +57,7 @@ def load_function(path: str) -> Callable[..., object]:
 
 def load_functions(settings: VerifierSection) -> None:
     """Import all functions. Raise ConfigError like `load_function`, and for an option that none of them takes."""
+    with_secrets(settings.function_kwargs, "verifier.function_kwargs")
     taken = {name for path in _paths(settings) for name in _options_taken(path, tuple(settings.function_kwargs))}
     for name in settings.function_kwargs.keys() - taken:
         raise ConfigError(

@@ -10,6 +10,7 @@ from typing import Literal
 
 import msgspec
 
+from gvm_stream.credentials import hidden
 from gvm_stream.reward_signal import is_success
 from gvm_stream.verify.faults import Fault, fault_of_error
 
@@ -128,5 +129,5 @@ def failed(kind: str, error: BaseException) -> VerdictUnscorable:
     where = f" (in {frames[-1].name}, {basename(frames[-1].filename)}, line {frames[-1].lineno})" if frames else ""
     if isinstance(error, MemoryError) or "allocate memory" in str(error):
         where += "; verifier.memory_mib may be too low"
-    reason = f"verifier {kind} failed: {type(error).__name__}: {str(error)[:200]}{where}"
+    reason = f"verifier {kind} failed: {type(error).__name__}: {hidden(str(error))[:200]}{where}"
     return VerdictUnscorable(reason, fault=fault_of_error(error))

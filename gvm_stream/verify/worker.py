@@ -30,12 +30,12 @@ import msgspec
 import psutil
 
 from gvm_stream.config import VerifierSection
-from gvm_stream.config.verifier import functions_of
+from gvm_stream.config.verifier import functions_of, named_keys
 from gvm_stream.errors import ConfigError
 from gvm_stream.verify import rules
-from gvm_stream.verify.code.protection import adopt_isolation
+from gvm_stream.verify.code.confinement import confinement
 from gvm_stream.verify.external import called, own_verifier
-from gvm_stream.verify.frames import READY, frame, read_frame
+from gvm_stream.verify.frames import READY, frame, frame_without_secrets, read_frame
 from gvm_stream.verify.output import Output
 from gvm_stream.verify.parts.messages import Greeting, PartCall, Service, time_limit
 from gvm_stream.verify.reward_function import FunctionForms, function_forms, load_functions
@@ -62,7 +62,7 @@ def main() -> None:
 
 
 def serve_forks(settings: VerifierSection, inbox: FileIO, listener: socket.socket, log: str = "") -> None:
-    output = Output(log, os.environ.get(settings.judge.api_key_env, ""))
+    output = Output(log, named_keys(settings))
     workers: set[int] = set()
     kinds: set[str] = set()
     while True:
@@ -73,9 +73,7 @@ def serve_forks(settings: VerifierSection, inbox: FileIO, listener: socket.socke
             content = read_frame(inbox)
             if content is None:
                 break
-            kind, isolate = msgspec.msgpack.decode(content, type=tuple[str, bool | None])
-            if isolate is not None:
-                adopt_isolation(isolate)
+            kind = msgspec.msgpack.decode(content, type=str)
             prepare_template(settings, kind)
             kinds.add(kind)
         elif listener.fileno() in readable:
@@ -110,6 +108,8 @@ def prepare_template(settings: VerifierSection, kind: str) -> None:
         settings = msgspec.structs.replace(settings, kind="math", weights={}, functions={}, answer_marker="")
         for answer, response in _WARM_UP:
             rules.judge(settings, VerifyItem(answer=answer, response=response))
+    elif kind == "code":
+        confinement()
     elif kind == "reasoning_gym":
         import reasoning_gym  # noqa: F401
 
@@ -155,6 +155,7 @@ def prepare_worker(settings: VerifierSection, kinds: set[str]) -> FunctionForms 
 def judge_for(settings: VerifierSection, connection: socket.socket, forms: FunctionForms | None = None) -> None:
     """Greet, and judge the items that arrive on a connection until it ends."""
     decoder, first = msgspec.msgpack.Decoder(list[VerifyItem] | PartCall), True
+    keys = named_keys(settings)
     with open(os.devnull, "w") as nowhere, connection.makefile("rwb") as stream:
         stream.write(frame(Greeting(os.getpid(), *(forms or FunctionForms()))))
         stream.flush()
@@ -166,7 +167,8 @@ def judge_for(settings: VerifierSection, connection: socket.socket, forms: Funct
                         _limit_cpu(settings.timeout_s)
                     armed_at, limit = time.monotonic(), time_limit(settings, job, first=first)
                     faulthandler.dump_traceback_later(limit + TIMER_S, exit=True, file=nowhere)
-                stream.write(frame(called(settings, job) if isinstance(job, PartCall) else rules.judge(settings, job)))
+                result = called(settings, job) if isinstance(job, PartCall) else rules.judge(settings, job)
+                stream.write(frame_without_secrets(result, *keys) if settings.runs_user_code else frame(result))
                 stream.flush()
                 first = False
             faulthandler.cancel_dump_traceback_later()

@@ -64,7 +64,8 @@ def test_a_ranking_judge_trains_to_its_budget_and_its_key_is_in_no_file(tmp_path
     with chat_api(delay=0.05) as api:
         result = gvm_stream.train(
             EXAMPLE / "model", rows, output_dir=tmp_path / "run", max_judge_calls=60, max_tokens=60,
-            judge={"url": api.url, "model": "mock", "rubric": "Longer is better.", "mode": "rank"},
+            judge={"url": api.url, "model": "mock", "rubric": "Longer is better.", "mode": "rank",
+                   "api_key_env": "OPENAI_API_KEY"},
             system="Be brief.",
             config={"metrics.port": 0, "stream.address": free_address()},
         )  # fmt: skip

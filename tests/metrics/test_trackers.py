@@ -22,6 +22,8 @@ import pytest
 from gvm_stream.errors import ConfigError
 from gvm_stream.metrics import Metrics
 from gvm_stream.metrics.trackers import Tracked, TrackerName, open_trackers
+from tests.support import ROOT
+from tests.support.made_up_secret import ROTATED, SECRET, files_with_secret
 
 WRITE = """
 import json, sys
@@ -133,6 +135,18 @@ def test_tables_hold_text_as_text(name: TrackerName, tmp_path: Path, monkeypatch
         with closing(sqlite3.connect(tmp_path / "trackio" / "gvm-stream.db")) as database:
             (last,) = database.execute("SELECT metrics FROM metrics ORDER BY id DESC").fetchone()
         assert json.loads(last)["completions"]["_value"][0] == {"completion": f"'{text}", "reward": -1.5}
+
+
+def test_wandb_records_no_secret_of_the_command_line_or_of_a_stored_url(tmp_path: Path) -> None:
+    pytest.importorskip("wandb")
+    script = WRITE.replace('"learner": {"lr": 3e-4}', f'"verifier": {{"http": {{"url": "http://host?key={ROTATED}"}}}}')
+    (tmp_path / "write.py").write_text(script)
+    (run := tmp_path / "run").mkdir()
+    command = [sys.executable, "write.py", "wandb", str(run), f"--verifier.function_kwargs.key={SECRET}"]
+    variables = {**os.environ, "WANDB_MODE": "offline", "MY_KEY": SECRET, "PYTHONPATH": str(ROOT)}
+    subprocess.run(command, cwd=tmp_path, env=variables, check=True, timeout=180)
+    assert b"--verifier.function_kwargs.key=***" in next(run.glob("wandb/offline-run-*/run-*.wandb")).read_bytes()
+    assert files_with_secret(run) == []
 
 
 def test_wandb_follows_the_users_mode(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

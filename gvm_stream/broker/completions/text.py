@@ -9,6 +9,9 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
+import msgspec
+
+from gvm_stream.config.credentials import shown
 from gvm_stream.errors import DataError, plain
 
 if TYPE_CHECKING:
@@ -168,4 +171,5 @@ def decoded(run: Path, config: Config, samples: Sequence[tuple[LoggedRound, Logg
 
     prompt_set = load_prompt_set(run / "prompts.msgpack")
     reader = RolloutReader(config.model.source, prompt_set.train + prompt_set.heldout, ImageStore(run / IMAGES))
-    return [reader.read(kept, sample) for kept, sample in samples]
+    read = [reader.read(kept, sample)._asdict() for kept, sample in samples]
+    return [ShownRollout(**fields) for fields in shown(read, msgspec.to_builtins(config))]

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import json
-from urllib.request import urlopen
 
 from gvm_stream.commands.doctor.finding import Finding
 from gvm_stream.commands.doctor.network import TIMEOUT_S
 from gvm_stream.config import ProducerSection
 from gvm_stream.dependencies.installed import install_advice, vllm_release
+from gvm_stream.http_replies import open_url
+
+LONGEST_REPLY = 1 << 10
+"""Number of bytes that are read of the reply with a server's version."""
 
 
 def engine(producer: ProducerSection) -> Finding:
@@ -31,8 +34,8 @@ def _servers(urls: tuple[str, ...]) -> Finding:
     found, silent = [], []
     for url in urls:
         try:
-            with urlopen(f"{url}/version", timeout=TIMEOUT_S) as answer:
-                found.append(f"{url}: vLLM {json.load(answer)['version']}")
+            with open_url(f"{url}/version", TIMEOUT_S) as answer:
+                found.append(f"{url}: vLLM {json.loads(answer.read(LONGEST_REPLY))['version']}")
         except (OSError, ValueError, KeyError) as error:
             silent.append(f"{url} ({error})")
     if silent:

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import unquote
 
+from gvm_stream.credentials import hidden, url_secrets
 from gvm_stream.files import INPUTS
 from gvm_stream.images.limits import MAX_BYTES, MAX_PIXELS, TOO_MANY_BYTES, TOO_MANY_PIXELS
 
@@ -90,17 +91,18 @@ def _read(name: str, folder: Path) -> bytes:
 
 def _download(url: str) -> bytes:
     from http.client import HTTPException
-    from urllib.request import urlopen
+
+    from gvm_stream.http_replies import open_url
 
     content, deadline = bytearray(), time.monotonic() + DOWNLOAD_S
     try:
-        with urlopen(url, timeout=DOWNLOAD_S) as response:
+        with open_url(url, DOWNLOAD_S) as response:
             while len(content) <= MAX_BYTES and (piece := response.read1(1 << 20)):
                 content += piece
                 if time.monotonic() > deadline:
                     raise TimeoutError(f"it takes more than {DOWNLOAD_S} s")
     except (OSError, ValueError, HTTPException) as error:
-        raise ValueError(f"cannot be fetched: {error}") from error
+        raise ValueError(f"cannot be fetched: {hidden(str(error), *url_secrets(url))}") from error
     return bytes(content)
 
 

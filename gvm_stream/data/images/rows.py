@@ -9,6 +9,7 @@ from typing import Any
 
 from gvm_stream.config import DataSection
 from gvm_stream.config.data import Split
+from gvm_stream.credentials import hidden
 from gvm_stream.data.check import Message, Problem, read_question
 from gvm_stream.data.columns import cell
 from gvm_stream.data.images.content import file_content, is_base64, unwrapped
@@ -52,7 +53,7 @@ def read_with_images(
         try:
             marks.append(_mark(_content(image, data, split), store))
         except ValueError as error:
-            name = repr(image[:200]) if isinstance(image, str) and not is_base64(image) else number
+            name = repr(hidden(image)[:200]) if isinstance(image, str) and not is_base64(image) else number
             return Problem("unreadable_image", f"image {name} {error}")
     left = iter(marks)
     if isinstance(row.prompt, list) and not data.prompt_template:

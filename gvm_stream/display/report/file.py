@@ -56,7 +56,9 @@ def load_report(run: Path) -> RunReport:
     found: dict[str, Any] = report if isinstance(report, dict) else {}
     if missing := [key for key, kind in NEEDED.items() if not isinstance(found.get(key), kind)]:
         raise DataError(f"{path} is not the report of a run: it has no {', '.join(missing)}")
-    return cast("RunReport", found)
+    from gvm_stream.config.credentials import shown
+
+    return cast("RunReport", shown(found, found["config"]))
 
 
 def _decoded(content: bytes, path: Path) -> object:

@@ -11,23 +11,22 @@ import json
 import ssl
 from contextlib import suppress
 from functools import cached_property, wraps
-from importlib import import_module
 from typing import Any
 
 from openai import AsyncOpenAI, DefaultAsyncHttpxClient
 from openai.resources.chat import AsyncChat, AsyncCompletions
 
 from gvm_stream.environments.endpoint import Endpoint
+from gvm_stream.verify.parts.openai_client import httpx, without_openai_headers
 
-httpx: Any = import_module(DefaultAsyncHttpxClient.__mro__[1].__module__.partition(".")[0])
-"""The HTTP library of the installed `openai`: httpx or httpx2."""
 CREATE = AsyncCompletions.create
 """The method before any tracing library has replaced it."""
 
 
 def make_client(endpoint: Endpoint, url: str, key: str, tls: ssl.SSLContext) -> AsyncOpenAI:
     """Return a client that uses no proxy. It waits without limit, since a retry would be sampled again."""
-    http = DefaultAsyncHttpxClient(transport=_DirectTransport(endpoint, url, tls), trust_env=False)
+    hooks = {"request": [without_openai_headers(url, key)]}
+    http = DefaultAsyncHttpxClient(transport=_DirectTransport(endpoint, url, tls), trust_env=False, event_hooks=hooks)
     return _Client(base_url=url, api_key=key, http_client=http, timeout=None, max_retries=0)
 
 

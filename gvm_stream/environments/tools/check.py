@@ -10,6 +10,7 @@ from gvm_stream.environments.factory import FactoryAgent
 from gvm_stream.environments.tools.functions import Schema, tool_schemas
 from gvm_stream.environments.tools.syntax import ChatMessage, ToolSyntax
 from gvm_stream.errors import ConfigError
+from gvm_stream.user_code import with_secrets
 
 NAME, RESULT = "trial_tool", "trial_result"
 PARAMETERS = {"type": "object", "properties": {"x": {"type": "string", "description": "A text."}}, "required": ["x"]}
@@ -23,7 +24,8 @@ def check_tools(config: Config) -> None:
     if not (environment.agent or environment.tools):
         return
     tool_sets = [tool_schemas(environment.tools)]
-    if environment.agent and isinstance(agent := load_agent(environment.agent, environment.args).func, FactoryAgent):
+    arguments = with_secrets(environment.args, "environment.args") if environment.agent else {}
+    if environment.agent and isinstance(agent := load_agent(environment.agent, arguments).func, FactoryAgent):
         tool_sets += agent.schemas.values()
     syntax = ToolSyntax(config)
     for schemas in filter(None, tool_sets):

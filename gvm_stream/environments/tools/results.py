@@ -6,6 +6,7 @@ import inspect
 import re
 from collections.abc import Mapping
 
+from gvm_stream.credentials import hidden, without_values
 from gvm_stream.environments.messages import encodable
 
 MEDIA = {"image", "image_url", "input_image", "audio", "audio_url", "input_audio", "video", "video_url"}
@@ -26,12 +27,12 @@ def result_text(name: str, result: object) -> str:
         )
     if isinstance(result, list) and result and all(map(_is_text_block, result)):
         result = "".join(block["text"] for block in result)
-    return encodable(str(result))
+    return encodable(without_values(str(result)))
 
 
 def error_text(error: BaseException | str) -> str:
     """Return what the model is told about a failed call, in TRL's form."""
-    return str({"error": str(error) or type(error).__name__})
+    return str({"error": hidden(str(error)) or type(error).__name__})
 
 
 def _is_text_block(block: object) -> bool:

@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 
 from gvm_stream.config import Config
+from gvm_stream.config.credentials import referenced
 from gvm_stream.config.dotted_keys import dotted, nested
 from gvm_stream.config.file import parse_config
 from gvm_stream.config.overrides import AnyOverrides, Overrides
@@ -29,7 +30,7 @@ class Draft:
         """Notices for the user, such as the columns that are not used."""
         self.forecast: list[str] = []
         """Sentences on time and disk space for the file. A run prints its own."""
-        for key, value in _leaves(self._overrides.apply({}), ""):
+        for key, value in _leaves(referenced(self._overrides.apply({})), ""):
             self._lines[key] = (value, self.wording.given)
         self.fixed = frozenset(self._lines)
         """The keys that were given."""

@@ -20,11 +20,14 @@ import msgspec
 import openai
 from cachetools import LRUCache
 
-from gvm_stream.config.judges import JudgeSection, api_key
+from gvm_stream.config.judges import JudgeSection, api_key, key_variable
+from gvm_stream.credentials import hidden
+from gvm_stream.http_replies import ENCODINGS
 from gvm_stream.verify.parts.conversation import without_system_role
 from gvm_stream.verify.parts.judge_prompt import messages_of, read_reply, response_format, task_of
 from gvm_stream.verify.parts.judge_reply import TRUNCATED, chat_reply, naming_filter
 from gvm_stream.verify.parts.messages import PartResult
+from gvm_stream.verify.parts.openai_client import UNREADABLE, limited_replies, without_openai_headers
 from gvm_stream.verify.parts.retry import QUOTED, RequestFailure, RetryPolicy
 from gvm_stream.verify.reward.result import shortened
 from gvm_stream.verify.verdict import VerdictScored, VerdictUnscorable, VerifyItem
@@ -32,6 +35,8 @@ from gvm_stream.verify.verdict import VerdictScored, VerdictUnscorable, VerifyIt
 CACHED = 20_000
 """Number of replies that a process keeps."""
 FIRST_PAUSE_S = 0.5
+LONGEST_REPLY = 4 << 20
+"""Largest number of bytes of a reply, which may include long reasoning."""
 TOKEN_CHARACTERS = 4
 """Number of characters that count as a token if an API reports no usage."""
 CLIENT_CALLS = 8
@@ -74,10 +79,7 @@ class Judge:
     def __init__(self, settings: JudgeSection, concurrency: int) -> None:
         """Raise ConfigError if the key is missing."""
         self._settings, self._key = settings, api_key(settings)
-        self._clients = [
-            openai.AsyncOpenAI(base_url=settings.url, api_key=self._key or "none", max_retries=0, timeout=None)
-            for _ in range(0, concurrency, CLIENT_CALLS)
-        ]
+        self._clients = [_client(settings.url, self._key or "none") for _ in range(0, concurrency, CLIENT_CALLS)]
         self._cache: LRUCache[bytes, Judgement] = LRUCache(CACHED)
         self._asking: WeakValueDictionary[bytes, _Question] = WeakValueDictionary()
         self._policy = RetryPolicy(
@@ -169,6 +171,9 @@ class Judge:
             response = raw.http_response
         except openai.APIStatusError as error:
             response = error.response
+        if words := response.extensions.get(UNREADABLE):
+            refused = RequestFailure.of_reply(response.status_code, words, response.headers)
+            return RequestFailure(words, retry=False) if response.is_success else refused
         reply = chat_reply(response.content)
         if (status := reply.status if response.is_success else response.status_code) == 200:
             text = reply.text()
@@ -194,7 +199,9 @@ class Judge:
         failure = RequestFailure.of_reply(status, self._without_key_parts(body), headers)
         if status == 401:
             words = failure.reason.removeprefix("status 401")
-            return replace(failure, reason=f"status 401 for the key in {self._settings.api_key_env}{words}")
+            variable = key_variable(self._settings)
+            key = f"for the key in {variable}" if variable else "without a key (verifier.judge.api_key_env is empty)"
+            return replace(failure, reason=f"status 401 {key}{words}")
         return naming_filter(failure, body)
 
     def _without_key_parts(self, text: str) -> str:
@@ -205,7 +212,13 @@ class Judge:
         )
 
     def _hidden(self, text: str) -> str:
-        return text.replace(self._key, "***") if self._key else text
+        return hidden(text.replace(self._key, "***") if self._key else text)
+
+
+def _client(url: str, key: str) -> openai.AsyncOpenAI:
+    hooks = {"request": [without_openai_headers(url, key)], "response": [limited_replies(LONGEST_REPLY)]}
+    http = openai.DefaultAsyncHttpxClient(event_hooks=hooks, headers=ENCODINGS)
+    return openai.AsyncOpenAI(base_url=url, api_key=key, http_client=http, max_retries=0, timeout=None)
 
 
 def win_rates(scores: Sequence[float]) -> list[float]:

@@ -18,6 +18,7 @@ from typing import TypeVar
 
 import anyio
 
+from gvm_stream.credentials import hidden
 from gvm_stream.verify.faults import Fault, fault_of_reply
 
 T = TypeVar("T")
@@ -44,9 +45,10 @@ class RequestFailure:
 
     @classmethod
     def of_reply(cls, status: int, body: str, headers: Mapping[str, str]) -> RequestFailure:
-        fault, words = fault_of_reply(status, body), " ".join(body.split())[:QUOTED]
+        fault, words = fault_of_reply(status, body), " ".join(hidden(body).split())[:QUOTED]
         reason = f"status {status}: {words}" if words else f"status {status}"
-        return cls(reason, fault, fault not in ("", "account"), min(retry_after(headers), LONGEST_RETRY_AFTER_S))
+        retry = fault not in ("", "account", "declined")
+        return cls(reason, fault, retry, min(retry_after(headers), LONGEST_RETRY_AFTER_S))
 
 
 class RetryPolicy:

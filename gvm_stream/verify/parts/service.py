@@ -19,11 +19,11 @@ import anyio
 import msgspec
 
 from gvm_stream.config import VerifierSection
-from gvm_stream.config.verifier import FUNCTION
+from gvm_stream.config.verifier import FUNCTION, named_keys
 from gvm_stream.dependencies.unmatched import hide_unmatched
 from gvm_stream.errors import ConfigError
 from gvm_stream.verify.external import HttpVerifier, awaited_function
-from gvm_stream.verify.frames import HEADER, content_length, frame
+from gvm_stream.verify.frames import HEADER, content_length, frame, frame_without_secrets
 from gvm_stream.verify.golds import require_settings
 from gvm_stream.verify.parts.messages import Greeting, PartCall, PartResult, Service, time_limit
 from gvm_stream.verify.verdict import TIMEOUT, VerifyItem, failed
@@ -76,7 +76,7 @@ class Calls:
 
     async def answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         async def reply(call: PartCall) -> None:
-            writer.write(frame(await self._result(call)))
+            writer.write(frame_without_secrets(await self._result(call), *named_keys(self._settings)))
 
         with closing(writer), suppress(asyncio.IncompleteReadError, ConnectionError):
             content = await reader.readexactly(content_length(await reader.readexactly(HEADER)))

@@ -6,6 +6,7 @@ import math
 import numbers
 from collections.abc import Mapping
 
+from gvm_stream.credentials import hidden
 from gvm_stream.reward_signal import MAX_EXPLANATION
 from gvm_stream.verify.verdict import Verdict, VerdictScored, VerdictUnscorable
 
@@ -19,7 +20,7 @@ def read_result(value: object, source: str) -> Verdict:
     if isinstance(value, Mapping):
         key = "score" if "score" in value else "reward"
         if key not in value:
-            keys = str(list(value))[:100]
+            keys = hidden(str(list(value)))[:100]
             return VerdictUnscorable(f'{source} the keys {keys}, expected "score" or "reward" among them', "external")
         fields, value = {name: field for name, field in value.items() if name != key}, value[key]
     elif isinstance(value, tuple) and value:
@@ -28,7 +29,7 @@ def read_result(value: object, source: str) -> Verdict:
     if reward is None:
         # The text of other values may differ from call to call, and the reason should not.
         plain = value is None or isinstance(value, numbers.Real | str)
-        given = repr(value)[:60] if plain else f"a value of type {type(value).__name__}"
+        given = hidden(repr(value))[:60] if plain else f"a value of type {type(value).__name__}"
         advice = "; a function of lists names its parameter completions" * isinstance(value, list)
         return VerdictUnscorable(f"{source} {given}, expected a finite number{advice}", "external")
     answer = fields.get("pred")
@@ -39,8 +40,8 @@ def read_result(value: object, source: str) -> Verdict:
 
 
 def shortened(reason: str) -> str:
-    """Return a reason within its limit, and without lone surrogates, which no message can carry."""
-    return reason[:MAX_EXPLANATION].encode(errors="replace").decode()
+    """Return a reason within its limit, and without secrets and lone surrogates, which no message can carry."""
+    return reason and hidden(reason)[:MAX_EXPLANATION].encode(errors="replace").decode()
 
 
 def figures(fields: Mapping[object, object]) -> dict[str, float]:

@@ -22,7 +22,9 @@ from gvm_stream.verify.verdict import VerifyItem
 from tests.support.chat_api import chat_api, completion
 
 KEY = "sk-never-shown"
-SECTION = JudgeSection(url="http://127.0.0.1/v1", model="judge", rubric="The answer is true.", retries=2)
+SECTION = JudgeSection(
+    url="http://127.0.0.1/v1", model="judge", rubric="The answer is true.", retries=2, api_key_env="OPENAI_API_KEY"
+)
 
 
 @pytest.fixture(autouse=True)
@@ -207,6 +209,20 @@ def test_an_empty_account_is_not_asked_again_and_its_words_are_kept(status, word
     with chat_api(web.Response(status=status, text=words)) as api:
         (verdict,) = ask(api, "Paris").verdicts
     assert (verdict.fault, verdict.reason, len(api.requests)) == ("account", f"the judge: status {status}: {words}", 1)
+
+
+def test_a_request_above_the_accounts_limit_is_declined_and_holds_up_no_other():
+    words = "Request too large for gpt-4o on tokens per min (TPM): Limit 30000, Requested 33000."
+
+    async def main():
+        one = judge.Judge(replace(SECTION, url=api.url), 8)
+        async with one._clients[0]:
+            return [(await one(items(text))).verdicts[0] for text in ("long", "long", "Paris")]
+
+    with chat_api(web.Response(status=429, text=words, headers={"Retry-After": "200"})) as api:
+        first, again, other = asyncio.run(main())
+    assert (first.fault, again.fault, other.reward, len(api.requests)) == ("declined", "declined", 0.5, 2)
+    assert words in first.reason
 
 
 def test_tokens_are_estimated_if_the_api_does_not_count_them():

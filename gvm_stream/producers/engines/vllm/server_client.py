@@ -17,7 +17,9 @@ import numpy as np
 import trio
 
 from gvm_stream.checks.engine import VLLM_RANKS
+from gvm_stream.credentials import hidden
 from gvm_stream.errors import ModelError
+from gvm_stream.http_replies import ENCODINGS, SERVER_BYTES, UnreadableReply, receive_body, receive_lines, scores_limit
 from gvm_stream.producers.engines.base import EngineLoad, Float32, Int32, Request
 from gvm_stream.producers.engines.vllm.kept import kept_of
 from gvm_stream.producers.engines.vllm.pixels import VllmPrompt
@@ -119,7 +121,8 @@ class VllmServer:
             "stream_interval": STREAM_INTERVAL,
         }
         body = {"request_id": key, "sampling_params": sampling, "stream": True, "cache_salt": salt, **self._model}
-        stream = partial(self._stream, versioned=versioned, kept=logprobs > 0)
+        max_bytes = scores_limit(request.max_tokens, logprobs)
+        stream = partial(self._stream, versioned=versioned, kept=logprobs > 0, max_bytes=max_bytes)
         prompt, answered = prompt or VllmPrompt(request.prompt_tokens.tolist()), trio.Event()
         if self._keeps_pixels and prompt.placeholders:
             first = self._uploads.setdefault((salt, *(one.item.name for one in prompt.placeholders)), answered)
@@ -140,18 +143,21 @@ class VllmServer:
         finally:
             answered.set()
 
-    async def _stream(self, content: dict[str, Any], versioned: bool, kept: bool) -> AsyncIterator[StreamChunk]:
+    async def _stream(
+        self, content: dict[str, Any], versioned: bool, kept: bool, max_bytes: int
+    ) -> AsyncIterator[StreamChunk]:
         with _reaching(self.url):
-            async with self._client.stream("POST", f"{self.url}/{GENERATE}", headers=JSON, **content) as answer:
+            async with self._client.stream(
+                "POST", f"{self.url}/{GENERATE}", headers=JSON | ENCODINGS, **content
+            ) as answer:
                 if answer.status_code != httpx2.codes.OK:
-                    await answer.aread()
                     restarted = self._model and answer.status_code == httpx2.codes.NOT_FOUND
                     kind = Unreachable if restarted or answer.status_code in AWAY else ModelError
-                    raise kind(f"the server {self.url} refuses a generation: {_error_text(answer)}")
-                async for line in answer.aiter_lines():
-                    if line.startswith("data: {"):
+                    raise kind(f"the server {self.url} refuses a generation: {_error_text(await _whole(answer))}")
+                async for line in receive_lines(answer, max_bytes):
+                    if line.startswith(b"data: {"):
                         yield chunk_of(
-                            json.loads(line.removeprefix("data: ")), self.url, versioned=versioned, kept=kept
+                            json.loads(line.removeprefix(b"data: ")), self.url, versioned=versioned, kept=kept
                         )
 
     async def abort(self, keys: list[str]) -> None:
@@ -303,14 +309,11 @@ class VllmServer:
         wait_s: float,
         headers: Mapping[str, str] = MappingProxyType({}),
     ) -> httpx2.Response:
+        # A server closes the connection after an error, and a reused one could fail the next request.
+        url, headers = f"{self.url}/{route}", {"connection": "close", **ENCODINGS, **headers}
         with _reaching(self.url), self._until_disconnected():
-            answer = await self._client.request(
-                method,
-                f"{self.url}/{route}",
-                timeout=wait_s,
-                headers={"connection": "close", **headers},
-                **content or {},
-            )  # a server closes the connection after an error, and a reused one could fail the next request
+            async with self._client.stream(method, url, timeout=wait_s, headers=headers, **content or {}) as streamed:
+                answer = await _whole(streamed)
         name = route.partition("?")[0]
         if answer.status_code == httpx2.codes.UNAUTHORIZED:
             raise ModelError(
@@ -337,8 +340,12 @@ class VllmServer:
             raise Unreachable(f"the server {self.url} cannot be reached: it has stopped answering")
 
 
+async def _whole(streamed: httpx2.Response) -> httpx2.Response:
+    return httpx2.Response(streamed.status_code, content=await receive_body(streamed, SERVER_BYTES))
+
+
 def _error_text(answer: httpx2.Response) -> str:
-    return f"status {answer.status_code}: {' '.join(answer.text.split())[:300] or answer.reason_phrase}"
+    return f"status {answer.status_code}: {' '.join(hidden(answer.text).split())[:300] or answer.reason_phrase}"
 
 
 @contextmanager
@@ -347,6 +354,8 @@ def _reaching(url: str) -> Iterator[None]:
         yield
     except httpx2.HTTPError as error:
         raise Unreachable(f"the server {url} cannot be reached: {str(error) or type(error).__name__}") from error
+    except UnreadableReply as error:
+        raise ModelError(f"the server {url} has sent {error}") from error
 
 
 def chunk_of(message: dict[str, Any], url: str, *, versioned: bool = True, kept: bool = False) -> StreamChunk:
