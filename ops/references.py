@@ -21,6 +21,7 @@ from msgspec import inspect as types
 
 from gvm_stream.allocator.policies import POLICIES
 from gvm_stream.config import Config
+from gvm_stream.config.sizes import BATCH_ROLLOUTS, LARGEST
 from gvm_stream.estimators.advantages import ADVANTAGES
 from gvm_stream.estimators.demonstrations import DEMONSTRATIONS
 from gvm_stream.estimators.losses import LOSSES
@@ -52,12 +53,12 @@ PUBLIC: dict[str, str] = {
 }
 """Module -> its public names. None given: its `__all__`, or else its classes, functions and explicit re-exports."""
 
-CONFIGURATION = """\
+CONFIGURATION = f"""\
 A run reads one TOML file. Any key can be overridden on the command line, as in `--run.steps=50`, and
 `gvm-stream config RUN.toml` prints the values that result. Relative paths of data, model, keys and reward functions
 refer to the folder of the file if they exist there. [Some keys](operating.md#resuming) cannot change when a run is
 resumed. The options of policies have further bounds, which an error message states. A configuration may have up to
-2 MiB and 32 levels of nesting, and its chat template up to 1 MiB.
+2 MiB and 32 levels of nesting, and its chat template up to 1 MiB. A batch may have up to {BATCH_ROLLOUTS:,} rollouts.
 
 ## The keys that matter most
 
@@ -325,7 +326,9 @@ def table(fields: list[types.Field], prefix: str, meanings: Mapping[str, str]) -
     for field in fields:
         meaning = (getattr(field.type, "extra_json_schema", None) or {}).get("description") or meanings.get(field.name)
         meaning = prose(" ".join((meaning or "").split()))
-        rows.append([f"`{prefix}{field.name}`", type_name(field.type), default_of(field), bounds(field.type), meaning])
+        key = f"{prefix}{field.name}"
+        limits = bounds(field.type) + (f", ≤ {LARGEST[key]}" if key in LARGEST else "")
+        rows.append([f"`{key}`", type_name(field.type), default_of(field), limits, meaning])
     width = 5 if any(row[4] for row in rows[2:]) else 4
     return "\n".join("| " + " | ".join(cell.replace("|", r"\|") for cell in row[:width]) + " |" for row in rows)
 

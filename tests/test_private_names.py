@@ -55,7 +55,7 @@ def private_in(tree):
         elif isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
             yield node.id, True
         elif isinstance(node, ast.Import | ast.ImportFrom):
-            names = [getattr(node, "module", ""), *(alias.name for alias in node.names)]
+            names = [getattr(node, "module", None) or "", *(alias.name for alias in node.names)]
             yield from ((part, False) for name in names for part in name.split("."))
         elif isinstance(node, ast.Constant) and re.fullmatch(r"([\w.]+\.)?_[a-zA-Z]\w*", str(node.value)):
             yield str(node.value).rpartition(".")[2], False

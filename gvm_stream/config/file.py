@@ -28,6 +28,7 @@ from gvm_stream.config.printing import shortened, toml_value
 from gvm_stream.config.recipe_forms import CURRENT_FORM, GROUP, PLANNED_FORM, TARGET, form_of
 from gvm_stream.config.recipes import check_recipe, recipe_keys
 from gvm_stream.config.resolve import origins_of, resume, stored_form, with_options
+from gvm_stream.config.sizes import check_batch_size, check_sizes
 from gvm_stream.config.verifier import with_function_files
 from gvm_stream.errors import ConfigError
 from gvm_stream.files import read_limited, with_own_inputs
@@ -177,13 +178,15 @@ def parse_config(raw: dict[str, Any], source: str, overrides: AnyOverrides = (),
     for key, value in not_finite(raw, ""):
         raise ConfigError(f"{key} = {value} {place(key)}: expected a finite number")
     explicit = dotted(raw)
+    new = with_options(explicit if with_recipe else dotted(given.apply({})))
+    check_sizes(new, place)
     check_recipe(explicit.get("run.recipe"), place("run.recipe"))
     implying = explicit if with_recipe else explicit | {"run.recipe": ""}
     recipe = recipe_keys(implying)
     implied = implied_keys(implying) | ({} if with_recipe else {"eval.greedy": False})
     raw = merged(copy.deepcopy(nested(implied)), raw)
     try:
-        return msgspec.convert(raw, Config)
+        config = msgspec.convert(raw, Config)
     except msgspec.ValidationError as error:
         sentence = validation_message(error, raw, given.wording.source(source), place)
         named = {key for key in recipe.keys() - explicit if re.search(rf"\b{key.rpartition('.')[2]} = ", sentence)}
@@ -191,6 +194,9 @@ def parse_config(raw: dict[str, Any], source: str, overrides: AnyOverrides = (),
             keys = " and ".join(sorted(named))
             sentence += f' (run.recipe = "{explicit["run.recipe"]}" sets {keys})'
         raise ConfigError(sentence) from None
+    if any(key.startswith("allocation.") for key in new):
+        check_batch_size(config.allocation, given.wording.source(source))
+    return config
 
 
 def _warn_of_hidden_keys(given: Mapping[str, Any], typed: Mapping[str, Any], path: Path) -> None:

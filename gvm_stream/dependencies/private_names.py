@@ -54,7 +54,7 @@ IN_PLACE: dict[str, dict[str, tuple[str, ...]]] = {
             "_get_required_batch_multiple",
         ),
     },
-    "verify/code/jail.py": {"threading:": ("_shutdown",), "atexit:": ("_run_exitfuncs",)},
+    "verify/code/jail/script.py": {"threading:": ("_shutdown",), "atexit:": ("_run_exitfuncs",)},
     "children/sitecustomize.py": {"torchvision:": ("_meta_registrations",)},
 }
 """Names that are used where they are, by file and owner: the trainers of other projects can be extended by subclasses
