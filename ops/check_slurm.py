@@ -119,7 +119,7 @@ def check(script: str, folder: Path, *, keys: bool) -> None:
     os.kill(victim := last_process("gvm_stream producer"), signal.SIGKILL)
     wait_until("a killed producer is replaced", lambda: last_process("gvm_stream producer") > victim)
     wait_until("it has joined", lambda: (folder / f"slurm-{number}.out").read_text().count("has joined") >= 4)
-    os.kill(last_process("python.* -u -m gvm_stream.learner"), signal.SIGKILL)
+    os.kill(last_process("python.* -m gvm_stream.learner"), signal.SIGKILL)
     step = trains("a rank is killed")
     if keys:
         array = call("sbatch", "--parsable", "--array=0-0", export, ROOT / "ops" / "slurm" / "producers.sbatch")

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from importlib import import_module
 from random import Random
+from tempfile import TemporaryDirectory
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -32,6 +33,7 @@ _ends = ExitStack()
 if "PYTEST_XDIST_WORKER" not in os.environ:
     _ends.enter_context(import_module("tests.support.reaper").reaping())
     atexit.register(_ends.close)  # first, so that it runs last
+    os.environ["XDG_STATE_HOME"] = _ends.enter_context(TemporaryDirectory(prefix="gvm-state-"))  # for the own keys
 import_module("tests.support.forks")  # now, while the environment is as above
 cpu_times = import_module("tests.support.cpu_times")
 settings.register_profile(

@@ -37,7 +37,6 @@ import msgspec
 import numpy as np
 import torch
 import trio
-import zmq
 
 from benchmarks.common.report import finish, free_address, machine, parser, say
 from gvm_stream.allocator.types import Scored
@@ -52,7 +51,7 @@ from gvm_stream.weights.causal_lm import checkpoint_names, load_causal_lm
 from gvm_stream.weights.publish import publish
 from gvm_stream.wire import messages as m
 from gvm_stream.wire.codec import decode_to_allocator, encode
-from gvm_stream.wire.sockets import bind_router
+from gvm_stream.wire.zap import listening
 from gvm_stream.wire.zmq_trio import ZmqSocket
 
 CONFIG = Path(__file__).parents[2] / "examples" / "arithmetic_groups.toml"
@@ -125,13 +124,12 @@ async def running_producer(config: Config, weights: m.WeightsInfo, folder: Path)
     """A real producer process that has loaded `weights` and asks for work."""
     path, log = folder / "config.json", folder / "producer.log"
     path.write_bytes(msgspec.json.encode(config))
-    context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     with log.open("wb") as out:
         command = [sys.executable, "-m", "gvm_stream", "producer", "--config", str(path), "--name", "p"]
         process = await trio.lowlevel.open_process(command, stdout=out, stderr=out)
     try:
-        with ZmqSocket(
-            bind_router(context, config.stream.address, "address", stream=config.stream, server="allocator")
+        async with listening(
+            config.stream.address, "address", stream=config.stream, server="allocator", count=lambda reason: None
         ) as socket:
             feeder = Feeder(socket, iter(()))
             await feeder.take()
@@ -143,7 +141,6 @@ async def running_producer(config: Config, weights: m.WeightsInfo, folder: Path)
     finally:
         process.kill()
         await process.wait()
-        context.destroy(linger=0)
 
 
 async def producer_round(feeder: Feeder, prompts: Sequence[Prompt], first: int) -> tuple[int, float]:

@@ -39,11 +39,15 @@ class StreamSection(Section, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         str,
         Meta(
             description="Folder with the keys of this process, as `gvm-stream keys create` makes it. If empty, "
-            "nothing is encrypted and only processes on this machine may join."
+            "the user's own keys are created and used, so only processes with the same user and home can join."
         ),
     ] = ""
     allow_plaintext: Annotated[
-        bool, Meta(description="Allow listening on more than this machine without encryption or authentication.")
+        bool,
+        Meta(
+            description="Use no keys if `stream.keys` is empty: nothing is encrypted, and whoever reaches the address "
+            "can join. All processes of the run need it."
+        ),
     ] = False
     heartbeat_s: Annotated[float, Meta(gt=0, description="Interval between heartbeats, in seconds.")] = 1.0
     silence_s: Annotated[

@@ -26,6 +26,7 @@ READ_LATE = {
     *(VARIABLE, "GVM_STREAM_ATTEMPT", "CUDA_VISIBLE_DEVICES", "PYTHONFAULTHANDLER", "ARROW_DEFAULT_MEMORY_POOL"),
     *("CUDA_DEVICE_ORDER", "CUDA_MODULE_LOADING", "COLUMNS", "LINES", "PWD", "OLDPWD", "PYTEST_CURRENT_TEST"),
     *("GVM_STREAM_NOTICES", "PYTHONPATH", "NO_PROXY", "no_proxy"),
+    *("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME", "VLLM_HOST_IP", "VLLM_RPC_BASE_PATH"),
 }
 """Variables that are known to take effect after a fork. Any other may be read when Python starts or a library loads."""
 

@@ -78,7 +78,8 @@ def main(config: Config, *, resume: bool, membership: Membership | None = None, 
     torch.set_float32_matmul_precision("high")  # TF32 on GPUs, several times as fast; nothing else on CPUs
     torch.manual_seed(config.run.seed)
     load_methods(config, "all")  # raises an error for a user's class that cannot be imported, before anything waits
-    with join_ranks(config.learner.device, sharded=config.learner.offload_state) as ranks, ExitStack() as stack:
+    sharded, nccl_address = config.learner.offload_state, config.stream.nccl_address
+    with join_ranks(config.learner.device, sharded=sharded, nccl_address=nccl_address) as ranks, ExitStack() as stack:
         stack.enter_context(fetching_images(config, "learner"))
         root = Path(config.run.dir)
         checkpoints = ranks.share(_checkpoints(config, resume=resume) if ranks.first else [])

@@ -1,6 +1,7 @@
 """The processes of the learner: how they find each other, exchange small messages, and end together.
 
-`torchrun` starts the processes. Without it there is one rank, and the functions here have nothing to do.
+`runner/launch.py` starts the processes on one machine, and `torchrun` on several. Without them there is one rank, and
+the functions here have nothing to do.
 """
 
 from __future__ import annotations
@@ -19,11 +20,12 @@ from typing import TypeVar
 
 import torch
 import torch.distributed as dist
-from torch.distributed import HashStore, PrefixStore, Store  # type: ignore[attr-defined]
+from torch.distributed import FileStore, HashStore, PrefixStore, Store  # type: ignore[attr-defined]
 from torch.distributed.rendezvous import rendezvous
 
 from gvm_stream.errors import GvmStreamError, StreamError
-from gvm_stream.processes.system import end_with_parent
+from gvm_stream.processes.system import RANK_STORE, end_with_parent
+from gvm_stream.wire.loopback import keep_on_loopback
 
 T = TypeVar("T")
 
@@ -104,22 +106,25 @@ class Ranks:
 
 
 @contextmanager
-def join_ranks(device: str, *, sharded: bool = False) -> Iterator[Ranks]:
-    """Connect to the other ranks, if torchrun has started this process. `device` is that of torch. With `sharded`, a
-    single rank gets process groups, too.
+def join_ranks(device: str, *, sharded: bool = False, nccl_address: str = "") -> Iterator[Ranks]:
+    """Connect to the other ranks, if a launcher has started this process. `device` is that of torch. With `sharded`, a
+    single rank gets process groups, too. `nccl_address` is `stream.nccl_address`.
 
-    The first rank that fails writes its reason to the store of torchrun. The others end with StreamError and that
+    The first rank that fails writes its reason to the store of the ranks. The others end with StreamError and that
     reason. If a rank was killed, another rank on its host writes the reason.
     """
-    if int(os.environ.get("WORLD_SIZE", "1")) == 1:
+    size = int(os.environ.get("WORLD_SIZE", "1"))
+    if size == int(os.environ.get("LOCAL_WORLD_SIZE", "1")):
+        keep_on_loopback(nccl_address)
+    if size == 1:
         yield _groups(device, torch.device(device).index or 0, HashStore(), 0, 1) if sharded else Ranks()
         if sharded:
             dist.destroy_process_group()
         return
-    if "TORCHELASTIC_RUN_ID" in os.environ:  # if torchrun is killed, its ranks must not train beside their successors
-        end_with_parent(signal.SIGKILL)
-    shared, rank, size = next(rendezvous("env://"))
-    store = PrefixStore(_attempt(shared, rank, size), shared)
+    if {RANK_STORE, "TORCHELASTIC_RUN_ID"} & os.environ.keys():
+        end_with_parent(signal.SIGKILL)  # the ranks of a killed launcher must not train beside their successors
+    rank = int(os.environ["RANK"])
+    store = _store(rank, size)
     ranks = _groups(device, int(os.environ.get("LOCAL_RANK", "0")), store, rank, size)
     neighbours = _watch(ranks)
     try:
@@ -135,6 +140,14 @@ def join_ranks(device: str, *, sharded: bool = False) -> Iterator[Ranks]:
         raise StreamError(f"the learner ends because of {first}") from error
     store.set(f"done/{rank}", "")
     dist.destroy_process_group()
+
+
+def _store(rank: int, size: int) -> Store:
+    """Return a store that no earlier ranks have written to: the new file of our launcher, or a part of torchrun's."""
+    if file := os.environ.get(RANK_STORE):
+        return FileStore(file)
+    shared, _, _ = next(rendezvous("env://"))
+    return PrefixStore(_attempt(shared, rank, size), shared)
 
 
 def _groups(device: str, gpu: int, store: Store, rank: int, size: int) -> Ranks:

@@ -20,6 +20,8 @@ import psutil
 
 PARENT = "GVM_STREAM_PARENT"
 """Variable that gives a child the process id for `end_with_parent`."""
+RANK_STORE = "GVM_STREAM_RANK_STORE"
+"""Variable that gives the ranks of a learner on one machine the file in which they meet."""
 _PR_SET_PDEATHSIG = 1
 _TRIM_THRESHOLD, _TOP_PAD, _MMAP_THRESHOLD = -1, -2, -3
 _CGROUP_FILES = {"": ("memory.max", "anon", "shmem"), "memory": ("memory.limit_in_bytes", "total_rss", "total_shmem")}
@@ -80,12 +82,12 @@ def return_freed_memory() -> None:
         trim(ctypes.c_size_t(0))
 
 
-def memory_file() -> IO[bytes]:
-    """Return an unbuffered file without a name, in memory or else in the temporary folder."""
+def memory_file(folder: Path | None = None) -> IO[bytes]:
+    """Return an unbuffered file without a name, in memory or else in `folder`, by default the temporary one."""
     try:
         return open(os.memfd_create("gvm-stream"), "r+b", buffering=0)
     except (AttributeError, OSError):
-        return tempfile.TemporaryFile(buffering=0)
+        return tempfile.TemporaryFile(buffering=0, dir=folder)
 
 
 def sync_data(descriptor: int) -> None:

@@ -228,6 +228,7 @@ def _engine_factory(config: Config, end_tokens: tuple[int, ...], name: str) -> C
                 seed=seed_of(config.run.seed, name) % 2**32,
                 options=producer.engine_options,
                 weights="nccl" if producer.weights == "nccl" else "file",
+                nccl_address=config.stream.nccl_address if producer.weights == "nccl" else "",
                 lora_rank=rank,
                 kv_policy=producer.kv_policy,
                 images=images,

@@ -9,7 +9,7 @@ import subprocess
 import sys
 import uuid
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -18,15 +18,19 @@ from gvm_stream.errors import INTERRUPTED, ConfigError, StreamError
 from gvm_stream.processes.attempts import HOPELESS, Attempts, Failure, watch_attempts
 from gvm_stream.processes.deadline import DEADLINE_FILE, Deadline
 from gvm_stream.processes.program import module_command
+from gvm_stream.processes.system import RANK_STORE
 from gvm_stream.runner.forecast import forecast
 from gvm_stream.runner.gpus.fitting import changed
 from gvm_stream.runner.gpus.placement import learner_ranks, visible_gpus
 from gvm_stream.sizing.memory_needs import engine_devices
+from gvm_stream.weights.shared_folder import SharedFolder
 
 log = logging.getLogger(__name__)
 
 SHUTDOWN_S = 540
 """Seconds that the ranks have after a signal, to save a checkpoint."""
+POLL_S = 0.1
+"""Seconds between two looks whether a rank has ended."""
 
 
 def ranks_to_start(config: Config) -> int:
@@ -54,7 +58,7 @@ def log_forecast(config: Config) -> None:
 
 
 def launch(config: Config, ranks: int, arguments: Sequence[str]) -> int:
-    """Run `gvm-stream ARGUMENTS` as `ranks` processes, with the launcher of torchrun, and return their exit status.
+    """Run `gvm-stream ARGUMENTS` as `ranks` processes on this machine, and return their exit status.
     After a kill they continue from the last checkpoint, `run.restarts` times; then this process ends by the same
     signal, as a single rank would. Raise StreamError if they die twice in the same way before their first batch."""
     with watch_attempts() as attempts, _deadline_file() as file:
@@ -71,42 +75,58 @@ def _deadline_file() -> Iterator[str]:
 
 def _launch(config: Config, ranks: int, arguments: Sequence[str], attempts: Attempts) -> int:
     from torch.distributed.elastic.multiprocessing import SignalException
-    from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
-    from torch.distributed.launcher.api import LaunchConfig, elastic_launch
 
     logging.getLogger("torch.distributed").setLevel(logging.CRITICAL)  # the ranks say why they end
-    os.environ.setdefault("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", str(SHUTDOWN_S))
-    os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo" if sys.platform == "linux" else "lo0")
     os.environ.setdefault("OMP_NUM_THREADS", str(config.learner.threads))
-    words = [word.replace("$", "$$") for word in arguments]  # the launcher takes them for templates
+    os.environ.setdefault("TORCH_NCCL_ASYNC_ERROR_HANDLING", "1")  # as under torchrun
     killed = 0
     for restart in range(config.run.restarts + 1):
         if restart:
             log.warning("a rank was killed by signal %d; all are restarted from the last checkpoint", killed)
-        here = {"rdzv_backend": "c10d", "rdzv_endpoint": "127.0.0.1:0", "local_addr": "127.0.0.1"}
-        settings = LaunchConfig(1, 1, ranks, run_id=uuid.uuid4().hex, max_restarts=0, **here)  # type: ignore[arg-type]
         try:
-            elastic_launch(settings, sys.executable)(
-                *module_command("gvm_stream")[1:], *words, *["--resume"] * bool(restart)
-            )
+            statuses = _run_ranks(ranks, [*arguments, *["--resume"] * bool(restart)])
         except SignalException:
             return INTERRUPTED
-        except ChildFailedError as error:
-            since = error.get_first_failure()[1].timestamp
-            statuses = [failure.exitcode for failure in error.failures.values() if failure.timestamp <= since + 1]
-            causes = [status for status in statuses if status != -signal.SIGTERM] or statuses  # the launcher sends it
-            if min(causes) > 0:
-                return max(causes)
-            killed = -min(causes)
-            failure = attempts.failed(-killed)
-            if attempts.hopeless:
-                raise _hopeless("the learner", failure) from None
-        else:
+        if not statuses:
             return 0
+        causes = [status for status in statuses if status != -signal.SIGTERM] or statuses  # the launcher sends it
+        if min(causes) > 0:
+            return max(causes)
+        killed = -min(causes)
+        failure = attempts.failed(-killed)
+        if attempts.hopeless:
+            raise _hopeless("the learner", failure)
     if killed != signal.SIGKILL:
         signal.signal(killed, signal.SIG_DFL)
     signal.raise_signal(killed)
     return 1
+
+
+def _run_ranks(ranks: int, arguments: Sequence[str]) -> list[int]:
+    """Run the ranks until all have ended or one fails. Return the exit statuses of those that failed first. Pass a
+    signal on to them, and raise torch's SignalException once they have ended.
+
+    They meet in a file of a private folder, because the store of torchrun lets in anybody, on all interfaces.
+    """
+    from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs, SignalException, start_processes
+
+    words = (*module_command("gvm_stream")[1:], *arguments)
+    with closing(SharedFolder("", "ranks", uuid.uuid4().hex)) as private:
+        common = {"WORLD_SIZE": str(ranks), "LOCAL_WORLD_SIZE": str(ranks), "GROUP_RANK": "0"}
+        common[RANK_STORE] = str(private.folder / "store")
+        variables = {rank: common | {"RANK": str(rank), "LOCAL_RANK": str(rank)} for rank in range(ranks)}
+        logs = DefaultLogsSpecs(str(private.folder))
+        processes = start_processes("learner", sys.executable, dict.fromkeys(variables, words), variables, logs)
+        try:
+            result = processes.wait(period=POLL_S)
+        except SignalException as received:
+            processes.close(received.sigval, SHUTDOWN_S)
+            raise
+        finally:
+            processes.close()
+    failures = list(result.failures.values()) if result else []
+    since = min((failure.timestamp for failure in failures), default=0)
+    return [failure.exitcode for failure in failures if failure.timestamp <= since + 1]
 
 
 def keep_running(arguments: Sequence[str], restarts: int) -> int:

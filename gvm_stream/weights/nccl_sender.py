@@ -34,6 +34,7 @@ from gvm_stream.weights.files import published_path
 from gvm_stream.weights.sidecar import run_sidecar
 from gvm_stream.weights.vllm_transfer import mapped
 from gvm_stream.wire.codec import decode_to_nccl_sender, encode
+from gvm_stream.wire.loopback import keep_on_loopback
 from gvm_stream.wire.sockets import parse_address
 from gvm_stream.wire.weight_messages import CallName, Pulled, PullRefused, WorkerAnswer, WorkerCall
 from gvm_stream.wire.zmq_trio import ZmqSocket
@@ -253,6 +254,7 @@ def main() -> int:
     folder, section, device = sys.argv[1:]
     stream = msgspec.json.decode(section, type=StreamSection)
     host, _ = parse_address(stream.nccl_address, "stream.nccl_address")
+    keep_on_loopback(stream.nccl_address)
     sender = partial(NcclSender, Path(folder), host, torch.device(device), stream.progress_s, packed=device != "cpu")
     return run_sidecar(
         "nccl-sender", stream.nccl_address, "stream.nccl_address", stream, lambda socket: sender().serve(socket)

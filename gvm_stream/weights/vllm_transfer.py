@@ -71,6 +71,7 @@ class Update(WeightTransferUpdateInfo):
     address: str = ""
     keys: str = ""
     """Folder with keys on the worker's host, as in `stream.keys`."""
+    allow_plaintext: bool = False
     cache: str = ""
     """`producer.weights_cache`."""
     adapter_folder: str = ""
@@ -215,15 +216,15 @@ def _read(update: Update, reader: Callable[[Path], T]) -> T:
     )
 
     async def fetch() -> T:
-        async with _source(update.keys, update.cache).local(info) as copy:
+        async with _source(update.keys, update.allow_plaintext, update.cache).local(info) as copy:
             return reader(copy)
 
     return trio.run(fetch)
 
 
 @cache
-def _source(keys: str, root: str) -> CachedSource:
-    source = CachedSource(StreamSection(keys=keys), "vllm-worker", root)
+def _source(keys: str, allow_plaintext: bool, root: str) -> CachedSource:
+    source = CachedSource(StreamSection(keys=keys, allow_plaintext=allow_plaintext), "vllm-worker", root)
     atexit.register(source.close)
     return source
 

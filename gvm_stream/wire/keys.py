@@ -207,6 +207,7 @@ def _write_new(path: Path, text: str) -> None:
         try:
             file.write(text)
             file.flush()
+            os.fsync(file.fileno())
         except OSError:
             path.unlink()
             raise

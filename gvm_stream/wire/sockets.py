@@ -1,4 +1,5 @@
-"""Creates the ZeroMQ sockets of a run. Addresses and keys are checked before a socket is opened.
+"""Creates the ZeroMQ sockets of a run. Addresses and keys are checked before a socket is opened. Unless
+`stream.allow_plaintext` says otherwise, every connection is encrypted, and both ends prove who they are.
 
 The linger time is bounded so that no process hangs at exit. The high-water mark is high because the protocol itself
 limits the number of messages under way: credits limit work, and requests limit batches and weights.
@@ -22,13 +23,15 @@ from gvm_stream.errors import ConfigError, StreamError
 from gvm_stream.wire.handshake import HandshakeFailure, HandshakeWatch
 from gvm_stream.wire.keys import Server, fingerprint, load_pair, secret_path, server_key
 from gvm_stream.wire.messages import Role
+from gvm_stream.wire.own_keys import keys_folder
 
 LINGER_MS = 2000
 """Time in which the last messages (goodbyes, final results) can still be sent when a process exits."""
 HIGH_WATER_MARK = 100_000
 """Number of messages queued for a peer before a send fails. Only a peer that does not read reaches it."""
 HANDSHAKE_MS = 10_000
-"""Longest duration of a handshake. It ends connections of silent clients and to stopped servers."""
+"""Longest duration of a client's handshake, which ends connections to stopped servers. A server gives silent clients
+twice as long, so that a client whom a busy server keeps waiting is not cut off, which it would take for a refusal."""
 CONNECT_MS = 3000
 """Timeout of an attempt to connect. The system's own, of minutes, would delay the next attempt."""
 RECONNECT_MS = (100, 300)
@@ -36,6 +39,11 @@ RECONNECT_MS = (100, 300)
 processes do not connect at the same time."""
 RECONNECT_GROWTH = 16
 """Longest pause before connecting again, as a multiple of the first pause."""
+OBSERVER_REFUSAL_S = 2.0
+"""Time in seconds after which an observer takes connections that the server keeps closing for a refusal. Others wait
+for `stream.silence_s`, but `status` has given up by then."""
+CURVE_BYTES = 33
+"""Bytes that encryption adds to a message, which do not count for `stream.max_message_mib`."""
 ZAP_DOMAIN = b"gvm-stream"
 
 
@@ -70,17 +78,11 @@ def bind_router(
     """Return a ROUTER that listens on `address` (configured as `key`), with the keys of `server` if there are any.
 
     With keys, no client gets through unless a ZAP handler answers in this context: see `zap.listening`. Raise
-    ConfigError if the address is malformed, if it is beyond this machine without keys or `stream.allow_plaintext`, or
-    if the keys cannot be used. Raise StreamError if the address cannot be bound.
+    ConfigError if the address is malformed or the keys cannot be used, and StreamError if it cannot be bound.
     """
-    host, _ = parse_address(address, key)
-    if not stream.keys and not stream.allow_plaintext and not is_loopback(host):
-        raise ConfigError(
-            f'{key} = "{address}" would listen beyond this machine without encryption or authentication: anyone who '
-            "reaches the port could join the run; make keys with gvm-stream keys create and name their folder as "
-            "stream.keys, or set stream.allow_plaintext = true on a network that you trust"
-        )
-    secret = load_pair(Path(stream.keys), server).secret if stream.keys else None
+    parse_address(address, key)
+    folder = keys_folder(stream)
+    secret = load_pair(folder, server).secret if folder else None
     socket = _socket(context, zmq.ROUTER, stream)
     socket.setsockopt(zmq.ROUTER_MANDATORY, 1)
     # A peer that connects again after its connection broke replaces the old connection at once.
@@ -118,8 +120,9 @@ def connect_dealer(
     Raise ConfigError if the address is malformed or the keys cannot be used.
     """
     parse_address(address, key)
-    pair = load_pair(Path(stream.keys), role) if stream.keys else None
-    servers_key = server_key(Path(stream.keys), server) if stream.keys else b""
+    folder = keys_folder(stream)
+    pair = load_pair(folder, role) if folder else None
+    servers_key = server_key(folder, server) if folder else b""
     socket = _socket(context, zmq.DEALER, stream)
     socket.setsockopt(zmq.IDENTITY, identity)
     pause_ms = random.randint(*RECONNECT_MS)
@@ -130,7 +133,8 @@ def connect_dealer(
         socket.setsockopt(zmq.CURVE_PUBLICKEY, pair.public)
         socket.setsockopt(zmq.CURVE_SECRETKEY, pair.secret)
         socket.setsockopt(zmq.CURVE_SERVERKEY, servers_key)
-    watch = HandshakeWatch(socket, _explanation(address, stream.keys, role, server), stream.silence_s)
+    refusal_s = min(stream.silence_s, OBSERVER_REFUSAL_S) if role == "observer" else stream.silence_s
+    watch = HandshakeWatch(socket, _explanation(f"the {server} at {address}", key, folder, role), refusal_s)
     try:
         socket.connect(address)
     except zmq.ZMQError as error:
@@ -157,20 +161,20 @@ def open_dealer(
         context.term()
 
 
-def _explanation(address: str, keys: str, role: Role, server: Server) -> HandshakeFailure:
-    there = f"the {server} at {address}"
-    if not keys:  # a closed connection may then come from a tunnel whose other end does not listen yet
+def _explanation(there: str, key: str, folder: Path | None, role: Role) -> HandshakeFailure:
+    all_or_none = "set stream.allow_plaintext for all processes of a run, or for none"
+    if folder is None:  # a closed connection may then come from a tunnel whose other end does not listen yet
         return HandshakeFailure(
             key=f"{there} refuses this process",
-            mechanism=f"{there} demands a key, and this process has none: name their folder as stream.keys",
+            mechanism=f"{there} demands a key, and this process has none: {all_or_none}",
             hung_up="",
         )
-    path = secret_path(Path(keys), role)
-    ours = fingerprint(load_pair(Path(keys), role).public)
+    path, ours = secret_path(folder, role), fingerprint(load_pair(folder, role).public)
     return HandshakeFailure(
         key=f"{there} does not accept the key of this process ({ours}, in {path}): see gvm-stream keys list there",
-        mechanism=f'{there} does without keys, and stream.keys = "{keys}" here: all processes of a run, or none',
-        hung_up=f"{there} closes every connection at once: its key is not the one in {keys}, or a tunnel ends nowhere",
+        mechanism=f"{there} does without keys, and this process has those in {folder}: {all_or_none}",
+        hung_up=f"{there} closes every connection, so it does not have the keys in {folder}, or a tunnel ends nowhere: "
+        f"use the run's user and home or its stream.keys, or another {key} if that is somebody else's run",
     )
 
 
@@ -178,9 +182,9 @@ def _socket(context: zmq.Context[zmq.Socket[bytes]], kind: int, stream: StreamSe
     socket = context.socket(kind)
     socket.linger = LINGER_MS
     socket.sndhwm = socket.rcvhwm = HIGH_WATER_MARK
-    socket.setsockopt(zmq.MAXMSGSIZE, stream.max_message_mib << 20)
+    socket.setsockopt(zmq.MAXMSGSIZE, (stream.max_message_mib << 20) + CURVE_BYTES)
     socket.setsockopt(zmq.IPV6, 1)
-    socket.setsockopt(zmq.HANDSHAKE_IVL, HANDSHAKE_MS)
+    socket.setsockopt(zmq.HANDSHAKE_IVL, HANDSHAKE_MS * (2 if kind == zmq.ROUTER else 1))
     # After an interruption, TCP alone may take as long again to recover, so a silent connection is closed and replaced.
     # Closing it loses the messages on their way. That happens only after twice `silence_s`, when both ends have taken
     # each other for dead and will repeat their messages anyway.

@@ -23,6 +23,7 @@ from gvm_stream.errors import ConfigError
 from gvm_stream.wire.handshake import FAILED, monitor_of
 from gvm_stream.wire.keys import CLIENTS, PUBLIC, Entry, Server, fingerprint, load_entries
 from gvm_stream.wire.messages import Role
+from gvm_stream.wire.own_keys import keys_folder
 from gvm_stream.wire.sockets import bind_router
 from gvm_stream.wire.zmq_trio import Frames, ZmqSocket
 
@@ -132,7 +133,8 @@ async def listening(
     Exceptions of the `async with` block are raised in an exception group.
     """
     refusals = Refusals(count)
-    guard = Guard(Path(stream.keys), CLIENTS[server], refusals) if stream.keys else None
+    folder = keys_folder(stream)
+    guard = Guard(folder, CLIENTS[server], refusals) if folder else None
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     try:
         zap = context.socket(zmq.REP)

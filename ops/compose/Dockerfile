@@ -7,7 +7,8 @@ FROM python:3.12-slim
 RUN apt-get update \
     && apt-get install -y --no-install-recommends gcc libc6-dev \
     && rm -rf /var/lib/apt/lists/*
-RUN useradd --create-home --uid 1000 gvm && install -d -o gvm -g gvm /runs /home/gvm/.cache
+RUN useradd --create-home --uid 1000 gvm \
+    && install -d -o gvm -g gvm /runs /home/gvm/.cache /home/gvm/.local /home/gvm/.local/state
 
 WORKDIR /app
 COPY pyproject.toml README.md constraints-gpu.txt ./

@@ -12,10 +12,11 @@ x-producer: &producer
 
 services:
   learner:
-    entrypoint: [torchrun, --standalone, --nproc-per-node=5, --shutdown-timeout=540, -m, gvm_stream.learner]
     command:
-      - ${RUN_FILE:?a file in examples/}
+      - learner
       - --resume
+      - --config=${RUN_FILE:?a file in examples/}
+      - --learner.ranks=5
       - --run.dir=/runs/${RUN:?name of the run}
       - --stream.address=tcp://allocator:5710
       - --learner.weights_dir=

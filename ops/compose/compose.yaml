@@ -18,6 +18,7 @@ x-process: &process
   volumes:
     - runs:/runs
     - cache:/home/gvm/.cache
+    - keys:/home/gvm/.local/state # the first process creates them; only these containers can join
   healthcheck:
     test: ["CMD", "python", "-c", "from urllib.request import urlopen; urlopen('http://127.0.0.1:9400/healthz', timeout=5)"]
     interval: 15s
@@ -28,14 +29,12 @@ x-process: &process
 services:
   allocator:
     <<: *process
-    # Plain text: the network of this file is the host's own. Between hosts: --stream.keys (docs/scaling.md).
     command:
       - allocator
       - --resume
       - --config=${RUN_FILE:-examples/arithmetic.toml}
       - --run.dir=/runs/${RUN:-arithmetic}
       - --stream.address=tcp://allocator:5710
-      - --stream.allow_plaintext=true
       - --metrics.host=0.0.0.0
 
   learner:
@@ -88,5 +87,6 @@ services:
 volumes:
   runs:
   cache:
+  keys:
   prometheus:
   grafana:

@@ -52,10 +52,11 @@ spec:
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
             - {name: TRITON_CACHE_DIR, value: /home/gvm/.cache/triton} # its default cannot be written here
             - {name: GVM_STREAM_DEADLINE_FILE, value: /tmp/deadline} # all restarts share one wait for the allocator
-          command: [torchrun, --standalone, --nproc-per-node=gpu, --max-restarts=3, --shutdown-timeout=540, -m, gvm_stream.learner]
           args:
-            - /etc/gvm-stream/run.toml
+            - learner
+            - --config=/etc/gvm-stream/run.toml
             - --resume
+            - --learner.ranks=5 # one for each GPU below
             - --run.dir=/runs/run
             - --stream.address=tcp://gvm-allocator:5710
             - --stream.weights_address=tcp://$(POD_IP):5711 # no other pod sees the files here

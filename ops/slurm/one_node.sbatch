@@ -28,8 +28,7 @@ trap 'again=1; kill -TERM "$allocator"' TERM
 gvm-stream allocator --config "$RUN_FILE" --resume &
 allocator=$!
 learner_gpus=$(seq -s, 0 $((LEARNER_GPUS - 1)))
-CUDA_VISIBLE_DEVICES=$learner_gpus torchrun --standalone --nproc-per-node="$LEARNER_GPUS" --max-restarts=10 \
-    --shutdown-timeout=540 -m gvm_stream.learner "$RUN_FILE" --resume &
+CUDA_VISIBLE_DEVICES=$learner_gpus gvm-stream learner --config "$RUN_FILE" --resume "--learner.ranks=$LEARNER_GPUS" &
 learner=$!
 for ((gpu = LEARNER_GPUS; gpu < LEARNER_GPUS + PRODUCERS; gpu++)); do
     CUDA_VISIBLE_DEVICES=$gpu gvm-stream producer --config "$RUN_FILE" --name "gpu-$gpu" --restarts 10 &

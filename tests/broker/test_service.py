@@ -26,9 +26,10 @@ from gvm_stream.metrics import Metrics
 from gvm_stream.wire import messages as m
 from gvm_stream.wire.codec import decode_to_peer, encode
 from gvm_stream.wire.link import identity_of
-from gvm_stream.wire.sockets import bind_router, connect_dealer, parse_address
+from gvm_stream.wire.sockets import connect_dealer, parse_address
 from gvm_stream.wire.zmq_trio import ZmqSocket
 from tests.support.doubles import local_stream
+from tests.support.routers import router
 from tests.support.scripted_peers import AGREED, config, prompt_set, rollout_of
 from tests.support.wire_samples import TO_ALLOCATOR, WEIGHTS
 
@@ -104,12 +105,10 @@ async def service(folder: Path) -> AsyncIterator[Service]:
         with closing(FullDisk(folder / "spool.sqlite")) as disk:
             spool: Spool = disk
             running = Service(disk, context)
-            stream = running.config.stream
-            with ZmqSocket(bind_router(context, stream.address, "k", stream=stream, server="allocator")) as socket:
-                async with trio.open_nursery() as nursery:
-                    nursery.start_soon(serve, running.broker, socket, spool, running.stop)
-                    yield running
-                    running.stop.set()
+            async with router(running.config.stream) as socket, trio.open_nursery() as nursery:
+                nursery.start_soon(serve, running.broker, socket, spool, running.stop)
+                yield running
+                running.stop.set()
     finally:
         context.term()
 

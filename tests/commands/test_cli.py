@@ -194,10 +194,9 @@ def test_a_malformed_address_is_one_sentence_and_nothing_is_begun(tmp_path: Path
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.parametrize("address", ["tcp://0.0.0.0:5710", "tcp://*:5710", "tcp://[::]:5710"])
-def test_listening_beyond_this_machine_must_be_asked_for(tmp_path: Path, address: str) -> None:
-    sentence = error_of(run(tmp_path / "run", f"--stream.address={address}"), 2)
-    assert "allow_plaintext" in sentence
+def test_keys_that_are_not_there_are_one_sentence_and_nothing_is_begun(tmp_path: Path) -> None:
+    sentence = error_of(run(tmp_path / "run", f"--stream.keys={tmp_path / 'keys'}"), 2)
+    assert "gvm-stream keys create" in sentence
     assert list(tmp_path.iterdir()) == []
 
 

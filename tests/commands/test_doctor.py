@@ -22,8 +22,8 @@ from gvm_stream.runner.gpus import placement
 from gvm_stream.runner.gpus.placement import Gpu
 from gvm_stream.sizing.disk_needs import rollout_bytes
 from gvm_stream.sizing.memory_needs import Shape
-from gvm_stream.verify.code.protection import Protection
 from gvm_stream.wire.keys import create_keys, fingerprint, load_pair
+from gvm_stream.wire.own_keys import own_keys
 from tests.support import ROOT, forks
 from tests.support.doubles import mounted
 from tests.support.stream_processes import free_address
@@ -176,16 +176,16 @@ def test_keys_that_others_can_read_fail(tmp_path: Path) -> None:
     assert network.keys(StreamSection(keys=str(tmp_path / "nothing"))).result == "fail"
 
 
-@pytest.mark.parametrize(
-    ("address", "allow_plaintext", "result"),
-    [
-        ("tcp://127.0.0.1:5710", False, "ok"),
-        ("tcp://*:5710", False, "fail"),
-        ("tcp://node17:5710", True, "warn"),
-    ],
-)
-def test_without_keys_only_this_machine_is_safe(address: str, allow_plaintext: bool, result: str) -> None:
-    assert network.keys(StreamSection(address=address, allow_plaintext=allow_plaintext)).result == result
+@pytest.mark.parametrize(("address", "result"), [("tcp://127.0.0.1:5710", "ok"), ("tcp://node17:5710", "warn")])
+def test_own_keys_are_named_and_may_not_do_for_other_hosts(address: str, result: str) -> None:
+    finding = network.keys(StreamSection(address=address))
+    assert finding.result == result
+    assert f"your own, in {own_keys()}" in finding.found
+
+
+def test_doing_without_keys_is_warned_of() -> None:
+    finding = network.keys(StreamSection(allow_plaintext=True))
+    assert (finding.result, "anyone who reaches tcp://127.0.0.1:5710" in finding.found) == ("warn", True)
 
 
 def test_a_hub_out_of_reach_is_not_asked_again(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -235,9 +235,10 @@ def test_shared_memory_that_is_nearly_full_fails(tmp_path: Path) -> None:
         assert "28 MiB free of 128 MiB" in finding.found
 
 
-def test_a_kernel_without_namespaces_matters_to_those_who_verify_programs(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gvm_stream.verify.code.protection.protection", lambda: Protection(False, "no namespaces"))
-    assert machine.sandbox(needed=True).result == "warn"
+def test_a_kernel_that_cannot_confine_matters_to_those_who_verify_programs(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gvm_stream.verify.code.confinement._find", lambda: "nothing confines them; use Landlock")
+    finding = machine.sandbox(needed=True)
+    assert (finding.result, finding.found) == ("fail", "programs cannot be run: nothing confines them")
     assert machine.sandbox(needed=False).result == "ok"
 
 

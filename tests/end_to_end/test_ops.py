@@ -76,14 +76,11 @@ def script_commands(path: Path, script: str) -> Iterator[Command]:
 def commands() -> Iterator[Command]:
     for file in ("compose.yaml", "compose.gpu.yaml"):
         for service in documents(OPS / "compose" / file)[0]["services"].values():
-            if "gvm_stream.learner" in service.get("entrypoint", ()):
-                yield file, ["learner", "--config", *service["command"]]
-            elif "command" in service and "--config.file" not in service["command"][0]:
+            if "command" in service and "--config.file" not in service["command"][0]:
                 yield file, service["command"]
     for name, template in pods():
         (container,) = template["spec"]["containers"]
-        words = [*container.get("command", ["gvm-stream"]), *container["args"]]
-        yield name, gvm_stream_words(words) or []
+        yield name, container["args"]
     for path in sorted((OPS / "systemd").iterdir()):
         (line,) = re.findall(r"^ExecStart=(.*)$", path.read_text(), re.MULTILINE)
         yield (
@@ -134,7 +131,8 @@ def test_a_deployed_command_is_one_of_this_version(place: str, words: list[str])
     assert not unknown
     assert options.config is not None
     # What a deployment fills in is not known here; the keys are.
-    known = [re.sub(r"\$\{?\w+(:[^}]*)?\}?|\$\(\w+\)", "x", word) for word in overrides if "address" not in word]
+    words = [word.replace("$LEARNER_GPUS", "2") for word in overrides if "address" not in word]
+    known = [re.sub(r"\$\{?\w+(:[^}]*)?\}?|\$\(\w+\)", "x", word) for word in words]
     assert isinstance(load_config(ROOT / "examples" / "arithmetic.toml", known), Config)
 
 
@@ -151,6 +149,20 @@ def test_every_deployment_starts_all_three_kinds_of_processes() -> None:
     assert started["two_kinds_of_nodes.sbatch"] >= roles
     assert started["producers.sbatch"] == {"producer"}
     assert started["run.yaml"] >= roles
+
+
+def test_only_a_learner_on_several_nodes_is_started_by_torchrun() -> None:
+    """Its store listens on all interfaces, and lets anybody in."""
+    files = [path for path in OPS.glob("*/*") if path.is_file() and path.parent.name != "__pycache__"]
+    starting = [path.name for path in files if re.search("^[^#\n]*torchrun", path.read_text(), re.MULTILINE)]
+    assert starting == ["two_kinds_of_nodes.sbatch"]
+
+
+def test_the_containers_of_compose_share_the_folder_of_their_keys() -> None:
+    services = documents(OPS / "compose" / "compose.yaml")[0]["services"]
+    for role in ("allocator", "learner", "producer"):
+        assert "keys:/home/gvm/.local/state" in services[role]["volumes"]
+    assert re.search("install -d -o gvm .* /home/gvm/.local/state", (OPS / "compose" / "Dockerfile").read_text())
 
 
 def test_probes_ask_for_endpoints_that_exist() -> None:
@@ -262,7 +274,7 @@ sleep 60 & wait
 def test_a_slurm_job_out_of_time_ends_the_run_in_order_and_is_queued_again(script: str, tmp_path: Path) -> None:
     log = tmp_path / "log"
     log.touch()
-    for program in ("gvm-stream", "torchrun", "srun", "scontrol"):
+    for program in ("gvm-stream", "srun", "scontrol"):
         (tmp_path / program).write_text(STUB)
         (tmp_path / program).chmod(0o755)
     job = {"SLURM_JOB_ID": "17", "SLURM_JOB_NUM_NODES_HET_GROUP_0": "2", "RUN_FILE": "run.toml", "KEYS": "keys"}
@@ -283,7 +295,7 @@ def test_a_slurm_job_out_of_time_ends_the_run_in_order_and_is_queued_again(scrip
     lines = log.read_text().splitlines()
     assert "stopped" in lines
     assert lines[-1] == "scontrol requeue 17"
-    assert any("gvm_stream.learner run.toml --resume" in line for line in lines)
+    assert any(re.search("learner (--config )?run.toml --resume", line) for line in lines)
     assert any("producer --config run.toml" in line for line in lines)
 
 

@@ -4,19 +4,25 @@ from __future__ import annotations
 
 import os
 import signal
+import socket
 from pathlib import Path
 
+import psutil
 import pytest
 
+from gvm_stream.wire.sockets import is_loopback, parse_address
 from tests.support.gate import Gate
+from tests.support.ports import reserved_port
 from tests.support.stream_processes import (
     COLD,
     CONFIG,
     TIMEOUT_S,
     assert_account_sums,
     descendants,
+    free_address,
     gone_within,
     overrides,
+    ranks_of,
     report,
     started,
 )
@@ -62,3 +68,28 @@ def test_a_run_continues_when_its_producer_is_killed_or_leaves_and_accounts_for_
     said = (tmp_path / "run" / "logs" / "producer-0.log").read_text()
     assert "ends: producer leaves" in said
     assert "quarantined" not in said
+
+
+@pytest.mark.essential
+def test_a_run_with_two_ranks_listens_only_on_loopback_and_in_private_folders(tmp_path: Path) -> None:
+    """Also on a cluster that names its network for all programs."""
+    weights, metrics = free_address(), reserved_port()
+    arguments = given(tmp_path, learner__ranks="2", stream__weights_address=weights, metrics__port=str(metrics))
+    networks = [
+        {"GLOO_SOCKET_IFNAME": name, "VLLM_HOST_IP": one.address}
+        for name, addresses in psutil.net_if_addrs().items()
+        for one in addresses
+        if one.family == socket.AF_INET and not is_loopback(one.address)
+    ]
+    command = ["run", str(CONFIG), *arguments]
+    with Gate(tmp_path) as gate, started(command, tmp_path / "out", vllm=True, **next(iter(networks), {})) as run:
+        producer, ranks = gate.hold(1), ranks_of(run.pid)
+        family = {run.pid, *descendants(run.pid)}
+        ours = [one for one in psutil.net_connections("all") if one.pid in family and one.laddr]
+        folders = {Path(one.laddr).parent for one in ours if one.family == socket.AF_UNIX}
+        assert folders
+        assert [folder for folder in folders if folder.stat().st_mode & 0o077] == []
+    listening = [one for one in ours if one.family != socket.AF_UNIX and not one.raddr]
+    assert [one for one in listening if not is_loopback(one.laddr.ip)] == []
+    assert {producer, ranks[0], ranks[1]} <= {one.pid for one in listening}
+    assert {parse_address(weights, "k")[1], metrics} <= {one.laddr.port for one in listening}

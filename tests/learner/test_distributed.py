@@ -16,12 +16,12 @@ import msgspec
 import numpy as np
 import pytest
 import torch
-import zmq
+import trio
 from safetensors.torch import save
 from torch.distributed.tensor import DTensor
 from transformers import PreTrainedModel
 
-from gvm_stream.config import LearnerSection, ModelSection
+from gvm_stream.config import LearnerSection, ModelSection, StreamSection
 from gvm_stream.errors import TrainingError
 from gvm_stream.learner.checkpoint import Saver, complete_checkpoints, read_trainer_state
 from gvm_stream.learner.distributed import _Collective, gather_weights, shard, weights_of
@@ -37,6 +37,7 @@ from tests.support.families import save_family
 from tests.support.gate import Gate
 from tests.support.kl_reference import ESTIMATORS, steps_with_reference
 from tests.support.measured_variance import exact_pairs, measured_pairs
+from tests.support.routers import router
 from tests.support.scripted_feed import ScriptedFeed
 from tests.support.stream_processes import (
     CONFIG,
@@ -350,13 +351,14 @@ def test_the_others_say_which_rank_was_killed(two_ranks: Path) -> None:
 def test_a_learner_that_loses_a_rank_ends_with_a_sentence_and_leaves_nothing(tmp_path: Path, victim: int) -> None:
     """While rank 0 waits for the allocator's welcome, and the other for rank 0."""
     address, output = free_address(), tmp_path / "learner.txt"
-    with (
-        zmq.Context() as context,
-        context.socket(zmq.ROUTER) as allocator,
-        learner([str(CONFIG), *steady(tmp_path, stream__address=address)], output) as launcher,
-    ):
-        allocator.bind(address)
-        assert allocator.poll(TIMEOUT_S * 1000), output.read_text()
+
+    async def hear_hello() -> None:
+        with trio.fail_after(TIMEOUT_S):
+            async with router(StreamSection(address=address)) as allocator:
+                await allocator.recv()
+
+    with learner([str(CONFIG), *steady(tmp_path, stream__address=address)], output) as launcher:
+        trio.run(hear_hello)
         everyone = descendants(launcher.pid)
         kill(ranks_of(launcher.pid)[victim])
         assert launcher.wait(TIMEOUT_S) == 1

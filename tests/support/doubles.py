@@ -10,15 +10,14 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-import zmq
 
 from gvm_stream.config import StreamSection
 from gvm_stream.errors import WeightsError
 from gvm_stream.producers.engines.base import Completion, EngineLoad, Float32, Int32, Request
 from gvm_stream.wire.codec import decode_to_allocator, encode
 from gvm_stream.wire.messages import Heartbeat, ToAllocator, ToPeer
-from gvm_stream.wire.sockets import bind_router
 from gvm_stream.wire.zmq_trio import ZmqSocket
+from tests.support.routers import router
 from tests.support.stream_processes import free_address
 
 ENDLESS, IMPOSSIBLE = 0, 1
@@ -136,12 +135,8 @@ class ScriptedAllocator:
 
 @asynccontextmanager
 async def scripted_allocator(stream: StreamSection) -> AsyncIterator[ScriptedAllocator]:
-    context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-    try:
-        with ZmqSocket(bind_router(context, stream.address, "address", stream=stream, server="allocator")) as socket:
-            yield ScriptedAllocator(socket)
-    finally:
-        context.term()
+    async with router(stream) as socket:
+        yield ScriptedAllocator(socket)
 
 
 @contextmanager

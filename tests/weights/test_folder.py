@@ -73,10 +73,10 @@ async def test_a_local_file_is_hashed_only_if_it_has_changed(memory, monkeypatch
 
 
 def test_auto_takes_memory_only_if_it_has_room_and_engines_can_reach_it(memory, tmp_path, monkeypatch):
-    cluster = "stream.address=tcp://head:5710", "stream.allow_plaintext=true"
+    cluster = "stream.address=tcp://head:5710"
     assert folder.weights_root(config(tmp_path)) == str(memory)
-    assert folder.weights_root(config(tmp_path, *cluster)) == ""
-    assert folder.weights_root(config(tmp_path, *cluster, "stream.weights_address=tcp://head:5711")) == str(memory)
+    assert folder.weights_root(config(tmp_path, cluster)) == ""
+    assert folder.weights_root(config(tmp_path, cluster, "stream.weights_address=tcp://head:5711")) == str(memory)
     monkeypatch.setattr(folder, "available_memory", lambda: 1 << 20)
     monkeypatch.setattr(folder, "file_system", lambda path: "fuse.drive" if path.name == "drive" else "ext4")
     assert folder.weights_root(config(tmp_path)) == ""

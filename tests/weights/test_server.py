@@ -10,7 +10,6 @@ from pathlib import Path
 import msgspec
 import pytest
 import trio
-import zmq
 
 from gvm_stream.config import StreamSection
 from gvm_stream.errors import WeightsError
@@ -19,9 +18,10 @@ from gvm_stream.weights.source import WeightsSource
 from gvm_stream.wire.codec import decode_from_weight_server, encode
 from gvm_stream.wire.keys import create_keys
 from gvm_stream.wire.messages import WeightsInfo
-from gvm_stream.wire.sockets import bind_router, connect_dealer
+from gvm_stream.wire.sockets import open_dealer
 from gvm_stream.wire.weight_messages import Chunk, ChunkRefused, ChunkRequest
 from gvm_stream.wire.zmq_trio import ZmqSocket
+from tests.support.routers import router
 from tests.support.strangers import PickleBomb
 from tests.support.stream_processes import TIMEOUT_S, free_address
 from tests.support.weight_servers import CONTENT, SIZE, pipe, served, start
@@ -115,8 +115,7 @@ async def test_a_copy_that_cannot_be_written_is_a_weights_error(folder: Path, ad
 
 async def test_a_server_that_sends_invalid_data_is_a_weights_error(folder: Path, source: WeightsSource) -> None:
     address = free_address()
-    context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-    with ZmqSocket(bind_router(context, address, "k", stream=StreamSection(), server="learner")) as rogue:
+    async with router(StreamSection(address=address), "learner") as rogue:
 
         async def answer() -> None:
             identity, _ = await rogue.recv()
@@ -125,16 +124,14 @@ async def test_a_server_that_sends_invalid_data_is_a_weights_error(folder: Path,
         async with trio.open_nursery() as nursery:
             nursery.start_soon(answer)
             assert "unreadable message of 8 bytes" in await failure(source, announced(folder, address))
-    context.term()
 
 
 async def test_invalid_requests_and_impossible_offsets_do_not_end_the_server(
     folder: Path, address: str, tmp_path: Path
 ) -> None:
     bomb = PickleBomb(tmp_path / "marker")
-    context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-    raw, watch = connect_dealer(context, address, "k", stream=StreamSection(), role="producer", identity=b"stray")
-    with watch, ZmqSocket(raw) as stray, trio.fail_after(TIMEOUT_S):
+    dealer = open_dealer(address, "k", StreamSection(), "producer", b"producer/x", "learner")
+    with dealer as (raw, _), ZmqSocket(raw) as stray, trio.fail_after(TIMEOUT_S):
         for frames in ([b""], [b"\xc1"], [b"a", b"b"], [b"\x91" * 100_000], [bomb.message()]):
             await stray.send(frames)
         bomb.throw_at(address)
@@ -146,7 +143,6 @@ async def test_invalid_requests_and_impossible_offsets_do_not_end_the_server(
         assert isinstance(chunk, Chunk)
         assert (chunk.offset, len(chunk.data)) == (SIZE - 2, 2)
         bomb.assert_harmless()
-    context.term()
 
 
 async def test_with_keys_weights_are_for_producers_that_have_one(folder: Path, tmp_path: Path) -> None:
@@ -186,7 +182,7 @@ def test_the_server_ends_with_its_standard_input(folder: Path) -> None:
 
 @pytest.mark.parametrize(
     ("listen", "status", "part"),
-    [(None, 1, "is in use"), ("tcp://0.0.0.0:5711", 2, "allow_plaintext"), ("tcp://h", 2, "tcp://HOST:PORT")],
+    [(None, 1, "is in use"), ("tcp://no-such-interface:5711", 1, "cannot be bound"), ("tcp://h", 2, "tcp://HOST:PORT")],
 )
 def test_an_address_that_cannot_be_served_on_is_one_sentence(
     folder: Path, address: str, listen: str | None, status: int, part: str

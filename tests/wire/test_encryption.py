@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shutil
+import time
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
@@ -12,7 +13,9 @@ from pathlib import Path
 import pytest
 import trio
 import zmq
+from msgspec.structs import replace
 
+from gvm_stream.commands.watch.status import fetch_status
 from gvm_stream.config import StreamSection
 from gvm_stream.errors import ConfigError, StreamError
 from gvm_stream.processes.event_loop import leaf_error
@@ -161,15 +164,46 @@ async def test_a_key_that_is_not_on_the_list_is_told_so(keys: Path, caplog: pyte
     assert [ours in line for line in caplog.messages] == [True]  # once
 
 
-async def test_no_key_is_told_to_get_one(keys: Path) -> None:
-    stream = section(keys)
+@pytest.mark.parametrize("given", [True, False], ids=["stream.keys", "own keys"])
+async def test_a_client_without_any_key_is_not_heard(keys: Path, given: bool) -> None:
+    stream = section(keys if given else "")
     async with echo(stream) as server:
-        assert await refusal(section("", stream.address)) == (
-            f"the allocator at {stream.address} demands a key, and this process has none: name their folder as "
-            "stream.keys"
+        assert await refusal(replace(stream, keys="", allow_plaintext=True)) == (
+            f"the allocator at {stream.address} demands a key, and this process has none: set stream.allow_plaintext "
+            "for all processes of a run, or for none"
         )
         await server.until_refused("handshake")
     assert server.last_seq == []
+
+
+@pytest.mark.parametrize(("server", "role"), [("allocator", "learner"), ("learner", "producer")])
+async def test_without_stream_keys_the_user_gets_through_and_nobody_with_another_home(
+    server: Server, role: Role, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stream = section("")
+    async with echo(stream, server) as running:
+        async with peer(stream, role, server=server) as owner:
+            assert await owner.say(b"mine") == [b"mine"]
+        monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+        assert f"does not have the keys in {tmp_path}/gvm-stream/keys" in await refusal(stream, role, server)
+    assert running.last_seq == [b"mine"]
+
+
+async def test_an_observer_learns_of_its_refusal_before_status_gives_up(keys: Path) -> None:
+    async with echo(stream := section(keys)):
+        with pytest.raises(StreamError, match="it does not have the keys"):
+            await trio.to_thread.run_sync(fetch_status, StreamSection(address=stream.address))
+
+
+async def test_a_server_that_is_too_busy_to_look_at_keys_has_refused_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The allocator's loop stands still while a tracker logs in."""
+    monkeypatch.setattr("gvm_stream.wire.sockets.HANDSHAKE_MS", 200)
+    stream = section("")
+    async with echo(stream), peer(stream) as client:
+        for _ in range(15):
+            time.sleep(0.1)  # noqa: ASYNC251
+            client.check()
+        assert await client.say(b"hello") == [b"hello"]
 
 
 async def test_a_server_with_another_key_than_expected_is_not_talked_to(keys: Path) -> None:
@@ -179,22 +213,25 @@ async def test_a_server_with_another_key_than_expected_is_not_talked_to(keys: Pa
     create_keys(others)
     async with echo(stream) as server:
         assert await refusal(section(others, stream.address)) == (
-            f"the allocator at {stream.address} closes every connection at once: its key is not the one in {others}, "
-            "or a tunnel ends nowhere"
+            f"the allocator at {stream.address} closes every connection, so it does not have the keys in {others}, "
+            "or a tunnel ends nowhere: use the run's user and home or its stream.keys, or another k if that is "
+            "somebody else's run"
         )
         await server.until_refused("handshake")
     assert server.last_seq == []
 
 
-async def test_keys_are_for_all_or_none(keys: Path) -> None:
+async def test_a_server_without_keys_hears_only_clients_that_allow_plain_text() -> None:
+    """Another user may have taken the port."""
     stream = section("")
-    async with echo(stream) as server:
-        sentence = await refusal(section(keys, stream.address))
-        await server.until_refused("handshake")
+    async with echo(plain := replace(stream, allow_plaintext=True)) as server:
+        sentence = await refusal(stream)
+        assert server.last_seq == []
+        async with peer(plain) as client:
+            assert await client.say(b"hello") == [b"hello"]
     assert sentence.startswith(f"the allocator at {stream.address} ")
     # Which side hangs up first is a race: either is an explanation.
     assert "does without keys" in sentence or "closes every connection" in sentence
-    assert server.last_seq == []
 
 
 async def test_nobody_is_refused_by_a_server_that_is_not_there_yet(keys: Path) -> None:

@@ -8,6 +8,7 @@ import socket
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from pathlib import Path
+from threading import Thread
 
 import pytest
 import zmq
@@ -19,42 +20,54 @@ from gvm_stream.config import StreamSection
 from gvm_stream.errors import ConfigError, StreamError, WireError
 from gvm_stream.wire import codec
 from gvm_stream.wire.handshake import HandshakeFailure, HandshakeWatch
+from gvm_stream.wire.keys import CLIENTS
+from gvm_stream.wire.own_keys import own_keys
 from gvm_stream.wire.sockets import RECONNECT_MS, bind_router, connect_dealer, is_loopback, parse_address
+from gvm_stream.wire.zap import ENDPOINT, Guard, Refusals
 from tests.support.ports import reserved_port
 from tests.support.strangers import GREETING, STRANGERS, PickleBomb
 from tests.support.stream_processes import free_address
 
 Context = zmq.Context[zmq.Socket[bytes]]
 
-PLAIN = StreamSection(max_message_mib=1)
+STREAM = StreamSection(max_message_mib=1)
 
 
 @pytest.fixture
 def context() -> Iterator[Context]:
-    with zmq.Context() as context:
-        yield context
+    """Servers in it accept the user's own keys, also while a test blocks."""
+    guard = Guard(own_keys(), CLIENTS["allocator"], Refusals(lambda reason: None))
+
+    def answer() -> None:
+        with requests, suppress(zmq.ContextTerminated):
+            while True:
+                requests.send_multipart(guard.answer(requests.recv_multipart()))
+
+    context: Context = zmq.Context()
+    requests = context.socket(zmq.REP)
+    requests.linger = 0
+    requests.bind(ENDPOINT)
+    (thread := Thread(target=answer)).start()
+    yield context
+    context.term()
+    thread.join()
 
 
-def bind(context: Context, address: str, stream: StreamSection = PLAIN) -> zmq.Socket[bytes]:
-    return bind_router(context, address, "k", stream=stream, server="allocator")
+def bind(context: Context, address: str) -> zmq.Socket[bytes]:
+    return bind_router(context, address, "k", stream=STREAM, server="allocator")
 
 
 def connect(context: Context, address: str, name: str = "p") -> tuple[zmq.Socket[bytes], HandshakeWatch]:
     identity = f"producer/{name}/1".encode()
-    dealer, watch = connect_dealer(context, address, "k", stream=PLAIN, role="producer", identity=identity)
+    dealer, watch = connect_dealer(context, address, "k", stream=STREAM, role="producer", identity=identity)
     dealer.linger = 0
     return dealer, watch
 
 
 def assert_heard(router: zmq.Socket[bytes], dealer: zmq.Socket[bytes], text: bytes) -> None:
-    """Whatever else arrives: without keys, garbage may be taken for a message of ZMTP 1.0, though not of ours."""
     dealer.send(text)
-    content = None
-    while content is None:
-        assert router.poll(10_000)
-        identity, *frames = router.recv_multipart()
-        content = frames if identity.startswith(b"producer/") else None
-    assert content == [text]
+    assert router.poll(10_000)
+    assert router.recv_multipart()[1:] == [text]
 
 
 # --- addresses ---
@@ -106,24 +119,15 @@ def test_loopback_is_this_machine_only() -> None:
     assert not any(map(is_loopback, beyond))
 
 
-@pytest.mark.parametrize("host", ["0.0.0.0", "*", "[::]", "10.1.2.3", "lo", "[::ffff:10.0.0.1]"])
-def test_nobody_listens_beyond_this_machine_without_keys(host: str, context: Context) -> None:
-    address = f"tcp://{host}:5710"
-    with pytest.raises(ConfigError, match=r"gvm-stream keys create .* stream.keys, or set stream.allow_plaintext") as e:
-        bind(context, address)
-    assert f'k = "{address}"' in str(e.value)
-
-
 def test_binding_says_what_is_wrong_with_the_address(context: Context) -> None:
     address = free_address()
-    trusted = StreamSection(allow_plaintext=True)
     with bind(context, address):
         with pytest.raises(StreamError, match=f'k = "{address}" is in use'):
             bind(context, address)
         with pytest.raises(StreamError, match="cannot be bound"):
-            bind(context, "tcp://203.0.113.1:5710", trusted)
+            bind(context, "tcp://203.0.113.1:5710")
         with pytest.raises(StreamError, match="cannot be bound"):
-            bind(context, "tcp://no-such-interface:5710", trusted)
+            bind(context, "tcp://no-such-interface:5710")
 
 
 def test_a_star_is_for_listening_and_no_place_to_connect_to(context: Context) -> None:
@@ -155,7 +159,7 @@ def free_port(family: socket.AddressFamily = socket.AF_INET) -> int:
 def test_ways_to_write_a_host(listen: str, connects: str, context: Context) -> None:
     port = free_port()
     dealer, watch = connect(context, f"tcp://{connects}:{port}")
-    with dealer, watch, bind(context, f"tcp://{listen}:{port}", StreamSection(allow_plaintext=True)) as router:
+    with dealer, watch, bind(context, f"tcp://{listen}:{port}") as router:
         assert_heard(router, dealer, b"hello")
 
 
@@ -165,7 +169,7 @@ def test_ways_to_write_a_host(listen: str, connects: str, context: Context) -> N
 def test_ipv6(listen: str, connects: str, context: Context) -> None:
     port = free_port(socket.AF_INET6)
     dealer, watch = connect(context, f"tcp://{connects}:{port}")
-    with dealer, watch, bind(context, f"tcp://{listen}:{port}", StreamSection(allow_plaintext=True)) as router:
+    with dealer, watch, bind(context, f"tcp://{listen}:{port}") as router:
         assert_heard(router, dealer, b"hello")
 
 
@@ -254,7 +258,9 @@ def test_nothing_in_the_package_reads_bytes_in_a_way_that_can_run_code() -> None
     # A script's reward functions are written as a module, which is imported like any other of the user.
     assert {name: what for name, what in found.items() if what} == {
         "verify/code/judge.py": ["marshal"],
-        "verify/code/runner.py": ["marshal"],
+        "verify/code/jail_process.py": ["marshal"],
+        "verify/code/jail/supervisor.py": ["marshal"],
+        "verify/code/jail/runner.py": ["marshal"],
         "api/functions.py": ["cloudpickle"],
     }
     assert "cloudpickle.load" not in (package / "api" / "functions.py").read_text()

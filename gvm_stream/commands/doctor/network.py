@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import errno
 import socket
-from pathlib import Path
 from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 
@@ -14,6 +13,7 @@ from gvm_stream.config import MetricsSection, StreamSection
 from gvm_stream.errors import ConfigError
 from gvm_stream.models.files import hub_cache_problem
 from gvm_stream.wire.keys import MEMBERS, fingerprint, load_entries, load_pair, secret_path
+from gvm_stream.wire.own_keys import keys_folder
 from gvm_stream.wire.sockets import is_loopback, parse_address
 
 TIMEOUT_S = 2.0
@@ -75,14 +75,16 @@ def metrics_port(metrics: MetricsSection) -> Finding:
 
 def keys(stream: StreamSection) -> Finding:
     """Check the keys on this host, and whether they are on the list of keys that may join."""
-    if not stream.keys:
-        return _no_keys(stream)
-    folder = Path(stream.keys)
     try:
+        if (folder := keys_folder(stream)) is None:
+            found = f"none, with stream.allow_plaintext = true: anyone who reaches {stream.address} can join"
+            return Finding("warn", found, "leave that key out; for other hosts, gvm-stream keys create DIR")
         entries = load_entries(folder)
         pairs = {role: load_pair(folder, role) for role in MEMBERS if secret_path(folder, role).exists()}
     except ConfigError as error:
         return Finding("fail", str(error), "gvm-stream keys --help")
+    if not stream.keys:
+        return _own_keys(stream, f"your own, in {folder}")
     listed = {entry.key.encode() for entry in entries}
     found = f'stream.keys = "{folder}": {len(entries)} may join; here are keys of ' + (
         ", ".join(f"{role} ({fingerprint(pair.public)})" for role, pair in pairs.items()) or "nobody"
@@ -95,7 +97,7 @@ def keys(stream: StreamSection) -> Finding:
     return Finding("ok", found)
 
 
-def _no_keys(stream: StreamSection) -> Finding:
+def _own_keys(stream: StreamSection, whose: str) -> Finding:
     addresses = {
         "stream.address": stream.address,
         "stream.weights_address": stream.weights_address,
@@ -107,10 +109,9 @@ def _no_keys(stream: StreamSection) -> Finding:
         if value and not is_loopback(parse_address(value, key)[0])
     ]
     if not beyond:
-        return Finding("ok", "none, and none needed: only processes of this machine can join")
-    found = f"none, and {' and '.join(beyond)} is beyond this machine: anyone who reaches the port can join"
-    advice = "gvm-stream keys create DIR, and stream.keys"
-    return Finding("warn", found, advice) if stream.allow_plaintext else Finding("fail", found, advice)
+        return Finding("ok", f"{whose}: no other user can join")
+    found = f"{whose}: at {' and '.join(beyond)}, only hosts that share this folder can join"
+    return Finding("warn", found, "for other hosts: gvm-stream keys create DIR, and stream.keys")
 
 
 def hub() -> Finding:

@@ -41,6 +41,7 @@ from gvm_stream.producers.engines.requests import QueuedEngine, completion_of, w
 from gvm_stream.producers.engines.vllm.arguments import model_arguments
 from gvm_stream.producers.engines.vllm.base_model import base_for_vllm
 from gvm_stream.producers.engines.vllm.kept import kept_of, wanted_logprobs
+from gvm_stream.producers.engines.vllm.listeners import confine_listeners
 from gvm_stream.producers.engines.vllm.pixels import (
     PIXEL_FIELDS,
     Placeholder,
@@ -385,9 +386,10 @@ def start_vllm(
     kv_policy: Literal["recompute", "keep"] = "recompute",
     images: PromptImages | None = None,
     lora_rank: int = 0,
+    nccl_address: str = "",
 ) -> LLMEngine:
     """Start vLLM in this process, after `environment.prepare`. `options` are further arguments of its `EngineArgs`.
-    With a `lora_rank`, it takes adapters up to that rank.
+    With a `lora_rank`, it takes adapters up to that rank. `nccl_address` is where its weights come from by NCCL.
 
     Raise `ConfigError` if `options` has an argument that gvm-stream sets itself, and `ModelError` if vLLM cannot serve
     the model.
@@ -421,6 +423,7 @@ def start_vllm(
         )
     defaults: dict[str, Any] = {"gpu_memory_utilization": VLLM_SHARE} if torch.cuda.is_available() else ON_CPU
     shapes = expected_shapes(model_path)  # vLLM changes the classes of the families that it runs by transformers
+    confine_listeners(options, nccl_address)
     register()  # the entry point does this too, unless the installation is older than this code
     try:
         with base_for_vllm(model_path, dtype) as source:

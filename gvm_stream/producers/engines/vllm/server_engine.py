@@ -309,6 +309,7 @@ class VllmServerEngine(QueuedEngine):
             "checksum": checksum(path) if self._stream.weights_address else "",
             "address": self._stream.weights_address,
             "keys": self._stream.keys,
+            "allow_plaintext": self._stream.allow_plaintext,
             "cache": self._weights_cache,
         }
 
