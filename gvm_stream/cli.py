@@ -120,7 +120,7 @@ def _parser() -> argparse.ArgumentParser:
         ("init", add_init_command, True, "write a configuration for your model and your data"),
         ("run", _add_run, True, "run allocator, learner and producers on this machine"),
         ("allocator", partial(_add_resumable, _allocator), True, "decide what is sampled, and collect the batches"),
-        ("learner", partial(_add_resumable, _learner), True, "train on the batches, and publish new weights"),
+        ("learner", _add_learner, True, "train on the batches, and publish new weights"),
         ("producer", _add_producer, True, "generate and score rollouts; start as many as you like"),
         ("eval", _add_eval, True, "measure the held-out accuracy of a checkpoint"),
         ("verify", add_verify_commands, True, "check gold answers, explain a verdict, measure a verifier"),
@@ -160,11 +160,20 @@ def _add_resumable(command: Callable[[argparse.Namespace, list[str]], int], pars
     parser.set_defaults(command=command)
 
 
+def _add_restarts(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--restarts", type=int, default=0, metavar="N", help="start it again if it dies, N times")
+    parser.add_argument("--parent", type=int, help=argparse.SUPPRESS)
+
+
+def _add_learner(parser: argparse.ArgumentParser) -> None:
+    _add_resumable(_learner, parser)
+    _add_restarts(parser)
+
+
 def _add_producer(parser: argparse.ArgumentParser) -> None:
     add_config_argument(parser)
     parser.add_argument("--name", default="", help="name of this producer (default: host and process id)")
-    parser.add_argument("--restarts", type=int, default=0, metavar="N", help="start it again if it dies, N times")
-    parser.add_argument("--parent", type=int, help=argparse.SUPPRESS)
+    _add_restarts(parser)
     parser.set_defaults(command=_producer)
 
 
@@ -268,10 +277,29 @@ def _allocator(options: argparse.Namespace, overrides: list[str]) -> int:
     return 0
 
 
+def _prepare_restarts(options: argparse.Namespace) -> None:
+    """Check `--restarts`, and make a process that was started by that option end with its parent."""
+    if options.restarts < 0:
+        raise ConfigError(f"--restarts {options.restarts}: expected 0 or more")
+    if options.parent:
+        from gvm_stream.processes.system import end_with_parent
+
+        end_with_parent(signal.SIGTERM, options.parent)
+
+
 def _learner(options: argparse.Namespace, overrides: list[str]) -> int:
+    _prepare_restarts(options)
+    if options.restarts and not options.resume:
+        raise ConfigError(f"--restarts {options.restarts}: expected --resume too, to continue from the last checkpoint")
+    if options.restarts and "WORLD_SIZE" in os.environ:
+        raise ConfigError(f"--restarts {options.restarts} under torchrun: expected torchrun's --max-restarts instead")
     config, origins = _load(path := _joined(options, overrides), overrides, joins=True)
     require_access(Path(config.run.dir) / "checkpoints")
     with _logging("learner", "learner", config):
+        if options.restarts:
+            from gvm_stream.runner.launch import keep_running
+
+            return keep_running(["learner", f"--config={path}", "--resume", *overrides], options.restarts)
         from gvm_stream.learner.no_model import require_learners_model
         from gvm_stream.runner.launch import launch, log_forecast, ranks_to_start
         from gvm_stream.runner.preflight import preflight
@@ -294,23 +322,13 @@ def _learner(options: argparse.Namespace, overrides: list[str]) -> int:
 
 
 def _producer(options: argparse.Namespace, overrides: list[str]) -> int:
-    if options.parent:
-        from gvm_stream.processes.system import end_with_parent
-
-        end_with_parent(signal.SIGTERM, options.parent)
+    _prepare_restarts(options)
     config = _load(config_path(options), overrides).config
-    if options.restarts < 0:
-        raise ConfigError(f"--restarts {options.restarts}: expected 0 or more")
     with _logging(options.name, "producer", config):
         if options.restarts:
             from gvm_stream.runner.launch import keep_running
 
-            given = [
-                f"--config={config_path(options)}",
-                f"--name={options.name}",
-                f"--parent={os.getpid()}",
-                *overrides,
-            ]
+            given = [f"--config={config_path(options)}", f"--name={options.name}", *overrides]
             return keep_running(["producer", *given], options.restarts)
         from gvm_stream.models.files import require_model
         from gvm_stream.wire.membership import Membership

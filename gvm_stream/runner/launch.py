@@ -1,4 +1,4 @@
-"""Starts the processes behind one command, and again if they die: the learner's ranks, or a producer."""
+"""Starts the processes behind one command, and again if they die: the learner, its ranks or a producer."""
 
 from __future__ import annotations
 
@@ -143,7 +143,7 @@ def keep_running(arguments: Sequence[str], restarts: int) -> int:
 
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, stop)
-    command = [*module_command("gvm_stream"), *arguments]
+    command = [*module_command("gvm_stream"), *arguments, f"--parent={os.getpid()}"]
     with watch_attempts() as attempts, _deadline_file() as file:
         environment = os.environ | attempts.environment | {DEADLINE_FILE: file}
         while True:  # in a session of its own, Ctrl-C reaches the child once

@@ -29,7 +29,7 @@ run: |
   gvm-stream allocator --config "$RUN_FILE" --resume "$run_dir" &
   allocator=$!
   CUDA_VISIBLE_DEVICES=$(seq -s, 0 $((LEARNER_GPUS - 1))) gvm-stream learner --config "$RUN_FILE" --resume \
-    "--learner.ranks=$LEARNER_GPUS" "$run_dir" &
+    --restarts 10 "--learner.ranks=$LEARNER_GPUS" "$run_dir" &
   learner=$!
   for gpu in $(seq "$LEARNER_GPUS" 7); do
     CUDA_VISIBLE_DEVICES=$gpu gvm-stream producer --config "$RUN_FILE" --name "gpu-$gpu" --restarts 10 "$run_dir" &

@@ -28,7 +28,8 @@ trap 'again=1; kill -TERM "$allocator"' TERM
 gvm-stream allocator --config "$RUN_FILE" --resume &
 allocator=$!
 learner_gpus=$(seq -s, 0 $((LEARNER_GPUS - 1)))
-CUDA_VISIBLE_DEVICES=$learner_gpus gvm-stream learner --config "$RUN_FILE" --resume "--learner.ranks=$LEARNER_GPUS" &
+CUDA_VISIBLE_DEVICES=$learner_gpus gvm-stream learner --config "$RUN_FILE" --resume --restarts 10 \
+    "--learner.ranks=$LEARNER_GPUS" &
 learner=$!
 for ((gpu = LEARNER_GPUS; gpu < LEARNER_GPUS + PRODUCERS; gpu++)); do
     CUDA_VISIBLE_DEVICES=$gpu gvm-stream producer --config "$RUN_FILE" --name "gpu-$gpu" --restarts 10 &

@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import torch.distributed as dist
 
+from gvm_stream.cli import main
 from gvm_stream.config.file import load_config
 from gvm_stream.errors import ConfigError
 from gvm_stream.learner.ranks import _attempt
@@ -73,6 +74,33 @@ def test_a_producer_is_started_again_as_often_as_it_is_told(tmp_path):
             kill(gate.hold(gate.version + 2))
         assert producer.wait(TIMEOUT_S) == 128 + signal.SIGKILL
     assert (tmp_path / "producer").read_text().count("is restarted") == 1
+
+
+def test_a_learner_is_started_again_as_often_as_it_is_told(tmp_path):
+    given = steady(tmp_path, learner__checkpoint_every="2", run__steps="100000")
+    common = [str(CONFIG), *given]
+    with (
+        started(["allocator", *common], tmp_path / "allocator"),
+        started(["learner", *common, "--resume", "--restarts=1"], tmp_path / "learner") as learner,
+        started(["producer", *common], tmp_path / "producer"),
+    ):
+        step = 0
+        for _ in range(2):
+            step = wait_for_status(given, lambda status, step=step: status.step >= step + 4).step
+            kill(find(learner.pid, "learner"))
+        assert learner.wait(TIMEOUT_S) == 128 + signal.SIGKILL
+    assert (tmp_path / "learner").read_text().count("is restarted") == 1
+
+
+@pytest.mark.parametrize(
+    ("words", "variables", "expected"),
+    [([], {}, "expected --resume too"), (["--resume"], {"WORLD_SIZE": "2"}, "torchrun's --max-restarts")],
+)
+def test_restarts_that_could_not_continue_the_run_are_refused(words, variables, expected, monkeypatch, capsys):
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    assert main(["learner", str(CONFIG), "--restarts=1", *words]) == 2
+    assert expected in capsys.readouterr().err
 
 
 def test_an_error_of_the_ranks_is_not_tried_again_and_their_arguments_stay_text(tmp_path):
