@@ -1,7 +1,7 @@
 """System calls that not every Python or kernel has, each with a fallback.
 
 conda's Python is built without pidfds and memfds, older kernels and sandboxed ones refuse them, and other systems lack
-more. `verify/code/jail.py` has the calls for which there is no fallback.
+more. `verify/code/jail/` has the calls for which there is no fallback.
 """
 
 from __future__ import annotations

@@ -56,8 +56,7 @@ def packages(extras: Collection[str] = ()) -> Finding:
     if wrong:
         return Finding("fail", f"{found}; required: {'; '.join(wrong)}", install_advice(",".join(["run", *extras])))
     if not zmq.has("curve"):
-        advice = "install the pyzmq wheel from PyPI: this one cannot encrypt, so no other host can join safely"
-        return Finding("warn", found, advice)
+        return Finding("fail", found, "install the pyzmq wheel from PyPI: this one cannot check who joins a run")
     return Finding("ok", found)
 
 
