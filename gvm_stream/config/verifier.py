@@ -22,7 +22,14 @@ VerifierKind = Literal[
 
 
 class NumericSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    tolerance: Annotated[float, Meta(ge=0, description="Largest relative error of a right answer.")] = 1e-6
+    tolerance: Annotated[
+        float,
+        Meta(
+            ge=0,
+            description="Largest relative error of a right answer. A gold answer that is an integer without an "
+            "exponent must be met exactly, unless this is above its default.",
+        ),
+    ] = 1e-6
     significant_digits: Annotated[
         int,
         Meta(

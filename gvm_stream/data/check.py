@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Mapping, Sequence
+from datetime import date, time, timedelta
 from decimal import Decimal
 
 import msgspec
@@ -172,6 +173,9 @@ def read_answer(value: object) -> str | Problem:
         return format(value, "d" if isinstance(value, int) else "f")
     if isinstance(value, float):
         return np.format_float_positional(value, trim="-")
+    if isinstance(value, date | time | timedelta):  # a spreadsheet also makes a date of "1/2"
+        detail = f"the answer is stored as a date or time ({value}), not as it was written; format the column as text"
+        return Problem("not_text", f"{detail}, and enter it again")
     if not isinstance(value, str):
         return Problem("not_text", f"the answer is of type {type(value).__name__}, not a text or a number")
     if not value.strip():

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import csv
 import io
 import json
 import tempfile
@@ -237,7 +236,7 @@ def reading(where: str, source: str) -> Iterator[None]:
         raise DataError(f"{where} {NO_MEMORY}") from None
     except RecursionError:
         raise DataError(f"{where} {TOO_DEEP}") from None
-    except (OSError, EOFError, ValueError, csv.Error, zlib.error) as error:
+    except (OSError, EOFError, ValueError, zlib.error) as error:
         raise DataError(f'{where} cannot be read with data.source = "{source}": {str(error)[:500]}') from error
 
 

@@ -91,9 +91,15 @@ def _cells(lines: Iterable[str], separator: str, where: str) -> Iterator[list[st
                 raise DataError(f"{where}, row {number} {TOO_MANY}")
             yield line
 
-    for cells in csv.reader(within_limits(), delimiter=separator, strict=True):
-        number, size = number + 1, 0
-        yield cells
+    try:
+        for cells in csv.reader(within_limits(), delimiter=separator, strict=True):
+            number, size = number + 1, 0
+            yield cells
+    except csv.Error as error:
+        raise DataError(
+            f"{where}, row {number}: {error}; a cell that begins with a quotation mark must end with one, and have "
+            "those inside it doubled"
+        ) from error
 
 
 def sheet_names(path: str, where: str) -> list[str]:

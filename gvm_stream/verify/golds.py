@@ -57,6 +57,12 @@ _NO_ANSWER = re.compile(
         )\.?""",
     re.VERBOSE | re.IGNORECASE,
 )
+_SPREADSHEET_ERROR = re.compile(
+    r"""\# [¡¿]? (?: [^\W\d_]{3,}[!?] | [^\W\d_]{3,}/0! )   # as #REF!, #NAME? and #DIV/0!, in any language
+      | \# (?: N/[ABD] | NV | GETTING_DATA ) | Err:[57]\d\d
+      | \#{5,}                                            # a column that was too narrow""",
+    re.VERBOSE,
+)
 _TYPESETTING = re.compile(r"\\(?:text|mathrm|mbox|textbf|boxed)(?![A-Za-z])|[${}]")
 
 
@@ -119,13 +125,15 @@ def _math_problem(answer: str) -> str:
 
 
 def says_nothing(kind: str, gold: str) -> str:
-    """Return what is wrong with a gold answer that is empty or only a remark, such as N/A, "proof required" or "see
-    solution". Return an empty string for any other gold answer.
+    """Return what is wrong with a gold answer that is empty, the error of a spreadsheet, or only a remark, such as N/A,
+    "proof required" or "see solution". Return an empty string for any other gold answer.
 
     Remarks are allowed in gold answers that only a program reads: JSON, tests, or the input of a user's function.
     """
     if kind != "format" and not gold.strip():
         return "the gold answer is empty"
+    if kind in _PROSE_KINDS and _SPREADSHEET_ERROR.fullmatch(gold.strip()):
+        return f"{gold.strip()[:60]!r} is the error of a spreadsheet; correct the cell"
     text = _TYPESETTING.sub("", gold_text(gold)).strip(" \t\n()[]\"'*_")
     if kind in _PROSE_KINDS and _NO_ANSWER.fullmatch(" ".join(text.split())):
         return f"{gold.strip()[:60]!r} says that there is no answer"

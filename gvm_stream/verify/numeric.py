@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from fractions import Fraction
 
+from msgspec.structs import replace
+
 from gvm_stream.config import NumericSection, VerifierSection
 from gvm_stream.verify.answers import UnreadableGold, gold_text
 from gvm_stream.verify.extraction.extract import LAST_NUMBER, NUMBER, Extraction, extract, gold_answer
@@ -30,13 +32,20 @@ _MORE_THAN_A_NOUN = re.compile(
       | \b(?:or|not|maybe|perhaps|least|most|negative|minus|half|pi|sqrt|hundred|thousand|[mb]illion)\b""",
     re.VERBOSE | re.IGNORECASE,
 )
+_EXPONENT = re.compile(r"\d[eE][-+]?\d|\^")
+_ROUNDING = NumericSection().tolerance
+"""Largest tolerance that only allows for rounding, which an integer has not had."""
 _EXACTLY = NumericSection(tolerance=0)
 
 
 def numeric(settings: VerifierSection, item: VerifyItem) -> Verdict:
     """Return reward 1 if the answer is one number that is near enough to the gold answer."""
     found = extract(item.response, settings.math, settings.answer_marker)
-    return _verdict(read_number(item.answer), found, settings.numeric)
+    right, options = read_number(item.answer), settings.numeric
+    is_integer = right.denominator == 1 and not _EXPONENT.search(gold_answer(item.answer))
+    if is_integer and options.tolerance <= _ROUNDING:
+        options = replace(options, tolerance=0)
+    return _verdict(right, found, options)
 
 
 def gsm8k(settings: VerifierSection, item: VerifyItem) -> Verdict:

@@ -3,6 +3,7 @@
 import csv
 import io
 import json
+from datetime import date, datetime, time, timedelta
 
 import pytest
 from datasets import Dataset
@@ -99,3 +100,15 @@ def test_other_tables_are_refused_with_the_cause(tmp_path, text, message) -> Non
     (tmp_path / "rows.csv").write_text(text)
     with pytest.raises(DataError, match=message):
         found(tmp_path / "rows.csv")
+
+
+@pytest.mark.parametrize("cell", ['"Hello" has how many letters?', '"Hello has how many letters?'])
+def test_a_stray_quotation_mark_is_refused_with_its_row(tmp_path, cell):
+    (tmp_path / "rows.csv").write_text(f'prompt,answer\n"two\nlines",1\n{cell},5\nlast,6\n')
+    with pytest.raises(DataError, match=r"rows\.csv.*, row 3: .*quotation mark"):
+        found(tmp_path / "rows.csv")
+
+
+@pytest.mark.parametrize("cell", [datetime(2024, 3, 4), date(2024, 3, 4), time(3, 45), timedelta(hours=30)])
+def test_an_answer_that_is_stored_as_a_date_is_left_out_with_the_remedy(cell):
+    assert "format the column as text" in read_answer(cell).detail

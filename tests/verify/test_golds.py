@@ -78,6 +78,18 @@ def test_a_remark_is_no_answer_for_verifiers_that_compare_with_it(kind: str, gol
     assert gold_problem(ANY, kind, gold) == f"{kind}: {gold!r} says that there is no answer"
 
 
+@pytest.mark.parametrize("kind", PROSE_KINDS)
+def test_the_error_of_a_spreadsheet_is_no_answer(kind: str) -> None:
+    english = "#N/A #DIV/0! #VALUE! #REF! #NAME? #NULL! #NUM! #SPILL! #CALC! #ERROR! #GETTING_DATA Err:502 ########"
+    for gold in [*english.split(), "#NV", "#BEZUG!", "#¡DIV/0!", "#¿NOMBRE?"]:
+        assert "is the error of a spreadsheet" in gold_problem(ANY, kind, gold), gold
+
+
+@pytest.mark.parametrize("gold", ["#FF0000", "#1", "#", "#include", "C#", "#### 4"])
+def test_other_answers_with_a_number_sign_are_answers(gold: str) -> None:
+    assert gold_problem(ANY, "exact", gold) == ""
+
+
 @pytest.mark.parametrize("kind", [*PROSE_KINDS, "json", "code", "reasoning_gym"])
 def test_nothing_is_no_answer(kind: str) -> None:
     assert gold_problem(ANY, kind, " ") == f"{kind}: the gold answer is empty"

@@ -54,6 +54,16 @@ def test_numbers_are_read_exactly_or_not_at_all(text: str, value: Fraction | Non
     assert parse_number(text) == value
 
 
+def test_an_integer_must_be_met_exactly_unless_a_wider_tolerance_is_given() -> None:
+    usual = VerifierSection(kind="numeric")
+    answers = ("7006652", "7,006,652.0", "7.006652e6", "7006658", "7006652.4")
+    for gold in ("7006652", "7,006,652", "\\boxed{7006652}"):
+        assert [reward(usual, gold, text) for text in answers] == [1, 1, 1, 0, 0]
+    assert reward(usual, "6.02214076e23", "6.022141e23") == 1
+    assert reward(usual, "1/3", "0.3333333") == 1
+    assert reward(VerifierSection(kind="numeric", numeric=NumericSection(tolerance=1e-5)), "7006652", "7006658") == 1
+
+
 def test_numeric_tolerance_is_relative_to_the_gold_answer() -> None:
     settings = VerifierSection(kind="numeric", numeric=NumericSection(tolerance=0.25))
     assert [reward(settings, "-8", text) for text in ("-10", "-6", "-10.1", "-5.9", "8")] == [1, 1, 0, 0, 0]
