@@ -12,14 +12,23 @@ Bools = npt.NDArray[np.bool_]
 Ints = npt.NDArray[np.int64]
 
 
+def to_bytes(array: npt.NDArray[Any], dtype: npt.DTypeLike) -> bytes | None:
+    """Return the values of an array, or None if it has none, because `torch.load` refuses empty bytes."""
+    return array.astype(dtype, copy=False).tobytes() or None
+
+
+def from_bytes(content: bytes | None, dtype: npt.DTypeLike) -> npt.NDArray[Any]:
+    return np.frombuffer(content or b"", dtype).copy()
+
+
 def pack(array: npt.NDArray[Any]) -> list[Any]:
     """Return an array as plain data."""
-    return [array.dtype.str, list(array.shape), array.tobytes()]
+    return [array.dtype.str, list(array.shape), to_bytes(array, array.dtype)]
 
 
 def unpack(packed: list[Any]) -> npt.NDArray[Any]:
     dtype, shape, content = packed
-    return np.frombuffer(content, dtype).reshape(shape).copy()
+    return from_bytes(content, dtype).reshape(shape)
 
 
 def with_room(array: npt.NDArray[Any], rows: int) -> npt.NDArray[Any]:

@@ -370,7 +370,7 @@ class BatchAllocator:
         if (found := state.get("format")) != STATE_FORMAT or "recent" not in state:
             raise ValueError(f"this is no state of a BatchAllocator (format {found}, expected {STATE_FORMAT})")
         with self._lock:
-            costs = msgspec.convert(state.get("costs"), Costs | None) or self._planner.costs
+            costs = msgspec.convert(state.get("costs", self._planner.costs), Costs | None)
             self._begin()
             self._planner.costs = costs
             self._prompts.add(state["ids"])

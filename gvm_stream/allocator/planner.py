@@ -291,7 +291,7 @@ class GroupPlanner(ABC):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.price = state["price"]
-        self.costs = msgspec.convert(state.get("costs"), Costs | None) or self.costs
+        self.costs = msgspec.convert(state.get("costs", self.costs), Costs | None)
 
 
 def rewards_of(group: ClosedGroup) -> GroupRewards:

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from gvm_stream.allocator.arrays import Ints
+from gvm_stream.allocator.arrays import Ints, from_bytes, to_bytes
 from gvm_stream.allocator.selection.prompt_sampler import WeightedPromptSampler
 from gvm_stream.allocator.selection.quarantine import Quarantine
 from gvm_stream.allocator.selection.retirement import NEVER, Retirement
@@ -222,7 +222,7 @@ class Prompts:
             "readmission": msgspec.to_builtins(self.readmission, str_keys=True),
             "retired": list(self.retired.items()),
             "epoch": self._epoch,
-            "order": self._order.astype("<i8").tobytes(),
+            "order": to_bytes(self._order, "<i8"),
             "cursor": self._cursor,
             "drawn": self._drawn,
             "window_order": list(self._window_order),
@@ -242,7 +242,7 @@ class Prompts:
         self.readmission = msgspec.convert(state.get("readmission", {}), Quarantine, str_keys=True)
         self.retired = dict(state["retired"])
         self._epoch, self._cursor, self._drawn = state["epoch"], state["cursor"], state["drawn"]
-        self._order = np.frombuffer(state["order"], "<i8").astype(np.int64)
+        self._order = from_bytes(state["order"], "<i8")
         self._window_order = dict.fromkeys(state["window_order"])
         if turns := state.get("turns"):  # older states have none
             self._sampler = WeightedPromptSampler(self._seed)

@@ -100,6 +100,14 @@ def test_a_restored_allocator_has_the_costs_and_continues_exactly():
     assert second.state_dict() == first.state_dict()
 
 
+@pytest.mark.parametrize("kind", [OnlineAllocator, BatchAllocator])
+def test_costs_that_were_taken_back_stay_so_after_a_restore(kind):
+    first, second = (kind(settings(), seed=0, costs=PREFILL) for _ in range(2))
+    first.set_costs(None)
+    second.load_state_dict(first.state_dict())
+    assert second.state_dict() == first.state_dict()
+
+
 def test_the_other_front_ends_take_costs():
     batches = BatchAllocator(settings(), seed=0, costs=PREFILL)
     batches.set_prompt_tokens(IDS, np.where(LONG, 400, 0))

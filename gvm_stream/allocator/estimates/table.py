@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from gvm_stream.allocator.arrays import Floats, Ints, pack, unpack, with_room
+from gvm_stream.allocator.arrays import Floats, Ints, from_bytes, pack, to_bytes, unpack, with_room
 from gvm_stream.allocator.estimates.forgetting import TwoSpeeds
 from gvm_stream.allocator.estimates.learned import LearnedDrift
 from gvm_stream.allocator.estimates.population import Population
@@ -284,13 +284,13 @@ class Estimates:
     def state_dict(self) -> dict[str, Any]:
         return {
             "columns": len(UNSEEN),
-            "table": self._table[: self._size].astype("<f8").tobytes(),
+            "table": to_bytes(self._table[: self._size], "<f8"),
             "mean_cost": [self._tokens, self._completed],
             "energy": self._grad_norm.state_dict(),
             "prior": self.prior.state_dict(),
             "rewards": self.rewards.state_dict(),
             "change_points": self.change_points,
-            "visit_costs": self._group_costs[: self._size].astype("<f8").tobytes(),
+            "visit_costs": to_bytes(self._group_costs[: self._size], "<f8"),
             "prompt_tokens": pack(self._prompt_tokens[: self._size]),
             **self._rule.state_dict(),
         }
@@ -298,7 +298,7 @@ class Estimates:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load a saved state. Raise ValueError if it holds another number of prompts."""
         columns = state.get("columns", ENTROPY.start)  # older states have no entropies
-        table = np.frombuffer(state["table"], "<f8")
+        table = from_bytes(state["table"], "<f8")
         if table.size != self._size * columns:
             raise ValueError(f"the state holds {table.size / columns:g} prompts, this allocator {self._size}")
         self._table = np.zeros((self._size, len(UNSEEN)))
@@ -308,8 +308,8 @@ class Estimates:
         self.prior.load_state_dict(state["prior"])
         self.rewards.load_state_dict(state.get("rewards") or RewardModel().state_dict())
         self.change_points = state["change_points"]
-        costs = state.get("visit_costs", self._group_costs[: self._size].astype("<f8").tobytes())
-        self._group_costs = np.frombuffer(costs, "<f8").astype(np.float64)
+        costs = state.get("visit_costs", to_bytes(self._group_costs[: self._size], "<f8"))
+        self._group_costs = from_bytes(costs, "<f8")
         if "prompt_tokens" in state:
             self._prompt_tokens = unpack(state["prompt_tokens"])
         self._rule.load_state_dict(state)

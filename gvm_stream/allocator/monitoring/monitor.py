@@ -143,9 +143,9 @@ class Monitor:
         self.gain_meter = msgspec.convert(state["gain"], GainMeter)
         self.signal_meter = msgspec.convert(state.get("signal", {}), SignalMeter)
         costs, gain, signal = msgspec.convert(
-            state.get("timed", [None, {}, {}]), tuple[Costs | None, GainMeter, SignalMeter]
+            state.get("timed", [self.costs, {}, {}]), tuple[Costs | None, GainMeter, SignalMeter]
         )
-        self.costs, self._timed = costs or self.costs, (gain, signal)
+        self.costs, self._timed = costs, (gain, signal)
         self.variance_meter = msgspec.convert(state.get("variance", {}), VarianceMeter)
         self.calibration = msgspec.convert(state.get("calibration", {}), Calibration)
         self.by_acceptance = msgspec.convert(state["by_acceptance"], ByAcceptance)

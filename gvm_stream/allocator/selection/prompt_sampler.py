@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from gvm_stream.allocator.arrays import Floats, Ints
+from gvm_stream.allocator.arrays import Floats, Ints, from_bytes, to_bytes
 
 
 class WeightedPromptSampler:
@@ -50,11 +50,11 @@ class WeightedPromptSampler:
         return {
             "draws": self._draws,
             "now": self._now,
-            "frequency": self.frequencies.astype("<f8").tobytes(),
-            "due": self._due.astype("<f8").tobytes(),
+            "frequency": to_bytes(self.frequencies, "<f8"),
+            "due": to_bytes(self._due, "<f8"),
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._draws, self._now = state["draws"], state["now"]
-        self.frequencies = np.frombuffer(state["frequency"], "<f8").astype(np.float64)
-        self._due = np.frombuffer(state["due"], "<f8").astype(np.float64)
+        self.frequencies = from_bytes(state["frequency"], "<f8")
+        self._due = from_bytes(state["due"], "<f8")
