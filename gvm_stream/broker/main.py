@@ -16,7 +16,7 @@ from gvm_stream.broker.broker import Broker
 from gvm_stream.broker.completions.tracking import CompletionTables
 from gvm_stream.broker.lobby import Lobby
 from gvm_stream.broker.resuming import SPOOL as SPOOL
-from gvm_stream.broker.resuming import check_resume, fixed_changes, read_config, read_fingerprints
+from gvm_stream.broker.resuming import check_resume, fixed_changes, read_config, read_fingerprints, require_same_rows
 from gvm_stream.broker.rollout_log import RolloutLog
 from gvm_stream.broker.service import serve
 from gvm_stream.broker.spool import MemorySpool, Spool
@@ -74,6 +74,8 @@ async def allocate(
     if resume:
         for change in await trio.to_thread.run_sync(check_resume, config, folder):
             log.info("changed: %s", change)
+        if not supervised:  # or else the supervisor has checked them, and a restart within its run keeps the rows
+            await trio.to_thread.run_sync(require_same_rows, config, folder)
     elif (folder / SPOOL).exists():
         raise ConfigError(
             f'run.dir = "{folder}" holds a run already: continue it with --resume, or choose another folder'

@@ -21,7 +21,13 @@ from gvm_stream.data.store import load_prompt_set
 from gvm_stream.environments.tools.functions import tool_schemas
 from gvm_stream.errors import ConfigError, DataError, StreamError
 from gvm_stream.files import checkpoint_folders, with_own_inputs
-from gvm_stream.fingerprints.run import RunChanges, RunFingerprints, compare_with_run, fingerprints_of
+from gvm_stream.fingerprints.run import (
+    RunChanges,
+    RunFingerprints,
+    changed_data_files,
+    compare_with_run,
+    fingerprints_of,
+)
 from gvm_stream.images.ids import image_ids
 from gvm_stream.images.store import IMAGES, ImageStore
 from gvm_stream.wording import COMMAND_LINE, Wording
@@ -178,6 +184,16 @@ def require_same_run(config: Config, folder: Path) -> None:
         again = _new_run(config, folder, [] if other_model else checkpoint_folders(folder / "checkpoints"))
         keys = " ".join(f"--{key}=..." for key in fixed)
         raise ConfigError(f"a run cannot be resumed with {' and '.join(fixed.values())}; {again} {keys}")
+
+
+def require_same_rows(config: Config, folder: Path) -> None:
+    """Raise ConfigError if a data file has changed, since the run in `folder` would go on with the old rows."""
+    if batches_in(folder / SPOOL) is not None and (changed := changed_data_files(config, folder)):
+        files = " and ".join(f'{key} = "{path}"' for key, path in changed.items())
+        again = _new_run(config, folder, checkpoint_folders(folder / "checkpoints"))
+        raise ConfigError(
+            f"the rows of {files} have changed since the run in {folder} began; restore them to resume it, or {again}"
+        )
 
 
 def check_resume(config: Config, folder: Path, *, with_learner: bool = False) -> list[str]:

@@ -44,7 +44,7 @@ class RunChanges(NamedTuple):
     changed: list[str]
     """Names of the parts of the reward that have changed."""
     warnings: list[str]
-    """Sentences on what cannot be compared, and on changes that have no effect."""
+    """Sentences on what cannot be compared."""
 
 
 def code_paths(config: Config) -> list[str]:
@@ -88,7 +88,7 @@ def compare_with_run(config: Config, folder: Path) -> RunChanges:
         data = now.data
         if rows := [f"the rows of {key}" for key in data if before.data.get(key, data[key]) != data[key]]:
             changed, code = changed + rows, OF_ROWS + checksum_of(code, data)
-    warnings = [*_data_warnings(config, folder, data, now.data)]
+    warnings = [*_data_warnings(config, folder, data)]
     if not changed:
         now.reward.parts = before.reward.parts | now.reward.parts  # a missing file may come back
         if uncertain:
@@ -97,6 +97,15 @@ def compare_with_run(config: Config, folder: Path) -> RunChanges:
                 "so begin a new run from a checkpoint if it is not"
             )
     return RunChanges(msgspec.structs.replace(now, reward_code=code, data=data), changed, warnings)
+
+
+def changed_data_files(config: Config, folder: Path) -> dict[str, str]:
+    """Return the paths, by their keys, of the data files that have changed since the run's prompts were prepared."""
+    before = _stored(folder, now := fingerprints_of(config, folder))
+    if now.prompts != before.prompts:  # they were deleted, to be prepared again
+        return {}
+    paths = _data_paths(config)
+    return {key: paths[key] for key, checksum in now.data.items() if before.data.get(key, checksum) != checksum}
 
 
 def _stored(folder: Path, now: RunFingerprints) -> RunFingerprints:
@@ -118,13 +127,11 @@ def _data_paths(config: Config) -> dict[str, str]:
     return {key: path for key, path in paths.items() if path}
 
 
-def _data_warnings(config: Config, folder: Path, before: dict[str, str], now: dict[str, str]) -> Iterator[str]:
+def _data_warnings(config: Config, folder: Path, before: dict[str, str]) -> Iterator[str]:
     kept = "the run keeps its stored rows, so begin a new run to train on others"
     for key, path in _data_paths(config).items():
         if key not in before and not _is_older(Path(path), folder / "prompts.msgpack"):
             yield f'cannot tell whether {key} = "{path}" has changed; {kept}'
-        elif key in before and now.get(key, before[key]) != before[key]:
-            yield f'{key} = "{path}" has changed since the run began; {kept}'
     if config.data.images:
         yield "cannot tell whether image files that the rows name have changed; the run keeps its stored images"
 

@@ -23,6 +23,7 @@ from gvm_stream.broker.resuming import (
     fixed_changes,
     read_config,
     recovery_advice,
+    require_same_rows,
     require_same_run,
     resume_notices,
     unfinished_notice,
@@ -111,6 +112,7 @@ def already_done(config: Config, folder: Path) -> str:
     Raise ConfigError if `config` is that of another run, or if the result is that of another reward."""
     require_access(folder, write=True)
     require_same_run(config, folder)
+    require_same_rows(config, folder)
     return done_notice(config, folder)
 
 

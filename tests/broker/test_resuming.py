@@ -6,13 +6,15 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from gvm_stream.broker.main import SPOOL
+from gvm_stream.broker.main import SPOOL, main
 from gvm_stream.broker.resuming import check_resume, nothing_left, recovery_advice
 from gvm_stream.broker.spool import Changes
 from gvm_stream.broker.sqlite_spool import SqliteSpool
 from gvm_stream.config.file import parse_config, written
 from gvm_stream.config.overrides import apply_override
 from gvm_stream.errors import ConfigError, StreamError
+from gvm_stream.fingerprints.run import fingerprints_of
+from gvm_stream.runner.run import already_done
 from gvm_stream.wording import PYTHON_CALL
 from tests.support.spools import commit
 
@@ -52,6 +54,23 @@ def refusal(config, run, error=ConfigError):
         check_resume(config, run)
     assert content(run) == before
     return str(caught.value)
+
+
+def test_corrected_rows_are_refused_by_run_and_allocator_until_they_are_restored(run):
+    (rows := run / "sums.jsonl").write_text("wrong")
+    config = changed(f"--data.train={rows}", f"--run.dir={run}")
+    (run / "config.json").write_bytes(written(config))
+    fingerprints_of(config, run).save(run)
+    rows.write_text("right")
+    expected = r"the rows of data\.train = .*sums\.jsonl. have changed.*new run.*step-000004"
+    with pytest.raises(ConfigError, match=expected):
+        already_done(config, run)
+    with pytest.raises(ConfigError, match=expected):
+        main(config, resume=True, supervised=False)
+    rows.write_text("wrong")
+    assert already_done(config, run) == ""
+    rows.unlink()  # as on another host, which needs only the run directory
+    assert already_done(config, run) == ""
 
 
 def test_what_changes_is_reported_key_by_key(run):

@@ -11,7 +11,7 @@ import pytest
 from gvm_stream.api.functions import save_functions
 from gvm_stream.config.file import parse_config
 from gvm_stream.fingerprints.fingerprint import CODE
-from gvm_stream.fingerprints.run import compare_with_run, fingerprints_of
+from gvm_stream.fingerprints.run import changed_data_files, compare_with_run, fingerprints_of
 
 RUN = Path()
 READER = "def score(response): return response in open('key.txt').read()\n"
@@ -140,10 +140,11 @@ def test_a_missing_file_and_a_service_cannot_be_compared():
 def test_corrected_rows_are_named_at_every_resume_and_change_the_reward_once_they_are_prepared():
     first = begin()
     Path("rows.jsonl").write_text("2")
-    for code, _, warning in (resume(), resume()):
-        assert code == first
-        assert 'data.train = "rows.jsonl" has changed since the run began; the run keeps its stored rows' in warning
+    for _ in range(2):
+        assert resume()[0] == first
+        assert changed_data_files(config(), RUN) == {"data.train": "rows.jsonl"}
     Path("prompts.msgpack").write_text("2")
+    assert changed_data_files(config(), RUN) == {}
     code, changed, warning = resume()
     assert (code != first, changed, warning) == (True, ["the rows of data.train"], "")
 
