@@ -1,7 +1,8 @@
 """Definitions of success and signal, and limits on reward parts, for all processes. It needs no numpy."""
 
 import math
-from collections.abc import Sequence
+import re
+from collections.abc import Collection, Iterable, Sequence
 from itertools import compress
 from operator import not_
 from typing import NamedTuple
@@ -18,10 +19,20 @@ MAX_PARTS = 32
 MAX_PART_NAME = 80
 MAX_EXPLANATION = 1000
 """Maximum number of characters of a judge's reason."""
+CORRECTNESS = re.compile(r"(?<![a-z])(acc|accuracy|correct|correctness|success)(?![a-z])", re.IGNORECASE)
+_SHAPING = re.compile(r"(?<![a-z])(format|length|overlong|penalty|repetition)", re.IGNORECASE)
 
 
 def is_success(reward: float, success: bool | None) -> bool:
     return reward >= SUCCESS_REWARD if success is None else success
+
+
+def deciding_parts(parts: Iterable[str], summands: Collection[str]) -> list[str]:
+    """Return the parts of a reward that may mean success, judging by their names: those that are named for correctness,
+    or else the `summands` that are not named for the form of a response."""
+    parts = [name for name in parts if not _SHAPING.search(name)]
+    telling = [name for name in parts if CORRECTNESS.search(name.rpartition(".")[2])]
+    return telling or [name for name in parts if name in summands]
 
 
 class GroupRewards(NamedTuple):

@@ -78,7 +78,8 @@ class GRPOTrainer(AllocatingTrainer):
             with two groups for a prompt on average.
         label_columns: Columns with categories, such as task or level. Learned estimates use them beside the text of the
             prompts.
-        success: Name of the reward function that says whether a rollout is a success; None for the total reward.
+        success: Name of the reward function that says whether a rollout is a success. With None, their names
+            tell which one it is, or else the total reward decides.
         **options: Further keyword arguments of TRL's trainer.
 
     Raises:

@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Collection, Sequence
 from itertools import islice
 
 from msgspec.structs import replace
 
 from gvm_stream.config.verifier import ANSWER_KINDS, FUNCTION, VerifierSection, functions_of
-from gvm_stream.reward_signal import MAX_PART_NAME, MAX_PARTS, SUCCESS_REWARD
+from gvm_stream.reward_signal import CORRECTNESS, MAX_PART_NAME, MAX_PARTS, SUCCESS_REWARD, deciding_parts
 from gvm_stream.verify.verdict import Verdict, VerdictScored, VerdictUnscorable
 
-_CORRECTNESS = re.compile(r"(?<![a-z])(acc|accuracy|correct|correctness|success)(?![a-z])", re.IGNORECASE)
-_SHAPING = re.compile(r"(?<![a-z])(format|length|overlong|penalty|repetition)", re.IGNORECASE)
 _UNAMBIGUOUS = (-1, 0, 1)
 
 
@@ -60,7 +57,7 @@ def within_group(
     An `evaluation` then has none."""
     scored = {index: one for index, one in enumerate(verdicts) if isinstance(one, VerdictScored)}
     names = _deciding(settings, list(dict.fromkeys(name for one in scored.values() for name in one.parts)))
-    absolute = [name for name in names if _CORRECTNESS.search(name) or {name, FUNCTION + name}.isdisjoint(comparing)]
+    absolute = [name for name in names if CORRECTNESS.search(name) or {name, FUNCTION + name}.isdisjoint(comparing)]
     if settings.success or settings.success_threshold != "auto" or (absolute and absolute == names):
         return list(verdicts)
     if len(absolute) == 1:
@@ -94,6 +91,4 @@ def _deciding(settings: VerifierSection, parts: list[str]) -> list[str]:
     weights = {kind: weight for kind, weight in settings.weights.items() if kind in ANSWER_KINDS and kind in parts}
     if weights and max(weights.values()) >= 0:
         return [max(weights, key=weights.__getitem__)]
-    parts = [name for name in parts if not _SHAPING.search(name)]
-    telling = [name for name in parts if _CORRECTNESS.search(name.rpartition(".")[2])]
-    return telling or [name for name in parts if name in summands]
+    return deciding_parts(parts, summands)
