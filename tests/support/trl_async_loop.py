@@ -99,7 +99,7 @@ def test_empty_places_neither_reset_nor_score_an_environment(recwarn) -> None:
     assert Counter(calls) == dict.fromkeys(("reset", "score"), loop._total_completion_tokens)
     assert loop._total_completion_tokens < 0.7 * loop._total_rollouts
     assert {sample.metrics["reward_trained"] for sample in samples} == {2.0, 3.0}
-    assert guesses(recwarn) == 1
+    assert not guesses(recwarn)  # `acc` decides, by its name
 
 
 @pytest.mark.parametrize(
