@@ -324,8 +324,8 @@ class LearnerSection(msgspec.Struct, frozen=True, dict=True, kw_only=True, forbi
         Annotated[float, Meta(gt=0)] | Literal["auto"],
         Meta(
             description="Gradient norm above which gradients are clipped. auto: five times the median norm of the "
-            "last 50 updates, so that only outliers are clipped; the default recipe chooses that. The reported norm is "
-            "that before clipping."
+            "last 50 updates, or of those on the same outcomes if that is higher, so that only outliers are clipped; "
+            "the default recipe chooses that. The reported norm is that before clipping."
         ),
     ] = 1.0
     micro_batch_tokens: Annotated[

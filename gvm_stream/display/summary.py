@@ -10,6 +10,7 @@ from pathlib import Path
 
 from gvm_stream.broker.budgets import ALL_DONE
 from gvm_stream.display import allocation, terminal
+from gvm_stream.display.clipping import clipping_warning
 from gvm_stream.display.learning_rate import measured_rate, rate_warning
 from gvm_stream.display.report.conclusions import collapsed, learned
 from gvm_stream.display.report.sharpening import deciding_changes
@@ -101,6 +102,8 @@ def _heldout(report: RunReport) -> Rows:
 def _warnings(report: RunReport) -> Rows:
     if (warning := rate_warning(report)) and warning not in report.get("harm", ""):
         yield "warning", warning
+    if warning := clipping_warning(report):
+        yield "clipping", warning
     if (entropy := collapsed(report)).tone == "bad" and not report.get("harm"):
         yield "entropy collapsed", f"{entropy.text} {entropy.advice}"
     if problem := report.get("diagnosis"):

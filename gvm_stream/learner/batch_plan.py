@@ -64,14 +64,14 @@ def plan_batch(
     weighted = [_weighted(*parts) for parts in zip(kept, advantages, weights, strict=True)]
     if objective.mask_truncated:
         weighted = _without_truncated(weighted, token_mean=objective.aggregate == "token_mean")
-    silent = [not any(map(_has_advantage, samples)) for samples in weighted]
+    silent = [not any(map(has_advantage, samples)) for samples in weighted]
     every = methods.needs_no_reward or (objective.every_rollout and not all(silent))
     trained: list[Sample] = []
     untrained: list[Sample] = []
     for samples, signal in zip(weighted, signals, strict=True):
         whole = every or (signal and methods.first_pass)
         for sample in samples:
-            (trained if whole or _has_advantage(sample) else untrained).append(sample)
+            (trained if whole or has_advantage(sample) else untrained).append(sample)
     logprobs = [s.logprobs[s.loss_mask] for s in untrained if s.kind is SampleKind.TRAINING]
     used = _rollout_ids(trained)
     left_out = _rollout_ids([sample for sample in untrained if sample.left_out])
@@ -88,7 +88,7 @@ def plan_batch(
         }
         | ({str(Disposition.LEFT_OUT): left_out} if left_out else {}),
         lags=tuple(s.lag for s in sampled),
-        zero_signal_groups=sum(not any(s.left_out or _has_advantage(s) for s in samples) for samples in weighted),
+        zero_signal_groups=sum(not any(s.left_out or has_advantage(s) for s in samples) for samples in weighted),
         shares={group.id: group.weight / total for group in kept},
         compared=tuple(
             (members, tuple(s for s in group.samples if s.advantage is None))
@@ -134,7 +134,7 @@ def _without_truncated(groups: list[list[Sample]], *, token_mean: bool) -> list[
     ]
 
 
-def _has_advantage(sample: Sample) -> bool:
+def has_advantage(sample: Sample) -> bool:
     return bool(sample.advantage.any() if isinstance(sample.advantage, np.ndarray) else sample.advantage)
 
 

@@ -19,7 +19,7 @@ from gvm_stream.allocator.types import Disposition
 from gvm_stream.config import Config
 from gvm_stream.estimators.advantages import PosteriorBaseline
 from gvm_stream.learner import random_states
-from gvm_stream.learner.batch_plan import BatchPlan, copies, plan_batch
+from gvm_stream.learner.batch_plan import BatchPlan, copies, has_advantage, plan_batch
 from gvm_stream.learner.forward_backward import ForwardBackward, PackedStep
 from gvm_stream.learner.gradient_noise import GradientNoise
 from gvm_stream.learner.loss import TrainingObjective
@@ -69,6 +69,7 @@ class _Done(NamedTuple):
     metrics: StepMetrics
     norm: float
     """Gradient norm before clipping."""
+    clipped_norm: float
     packed: PackedStep
     noise: NoiseStats | None
     skipped: Skip | None
@@ -158,8 +159,8 @@ class Trainer:
             method.after_batch()
         metrics = StepMetrics.joined([d.metrics for d in done])
         update = self._control.end_batch(metrics)
-        skips = [d for d in done if d.skipped]
-        learned = {rollout_id for d in done if not d.skipped for rollout_id in d.rollout_ids}
+        skips, made = [d for d in done if d.skipped], [d for d in done if not d.skipped]
+        learned = {rollout_id for d in made for rollout_id in d.rollout_ids}
         skipped = _nothing_usable(plan, decoded) or (done[0].skipped if len(skips) == len(done) else None)
         self.skipped_in_a_row = self.skipped_in_a_row + 1 if skipped else 0
         self._warn(step, metrics, skipped, skips)
@@ -172,7 +173,7 @@ class Trainer:
         stats = StepStats(
             loss=_mean([d.metrics.total_loss for d in done]),
             grad_norm=_mean([d.norm for d in done]),
-            lr=_mean([d.lr for d in done if not d.skipped]),
+            lr=_mean([d.lr for d in made]),
             reward_mean=self._batch_mean(decoded, lambda r: r.reward),
             zero_signal_groups=plan.zero_signal_groups,
             groups=len(groups),
@@ -200,6 +201,7 @@ class Trainer:
             lr_warning=self._control.warning,
             sampler_kl=metrics.sampler_kl,
             replay_share=self._replay.last_share,
+            clipped_share=1 - sum(d.clipped_norm for d in made) / sum(d.norm for d in made) if made else 0.0,
             variance_seconds=variance_seconds if variance else 0.0,
         )
         grad_sq_norms = {}
@@ -218,7 +220,9 @@ class Trainer:
         )
 
     def forget_rewards(self) -> None:
-        """Drop the stored successes and the count of skipped batches, because the reward has changed."""
+        """Drop the stored successes, the usual gradient norms and the count of skipped batches, because the reward has
+        changed."""
+        self._clipping = GradientClipping(self._config.learner.max_grad_norm)
         self._replay, self.skipped_in_a_row = self._empty_replay(), 0
 
     def state_dict(self) -> dict[str, Any]:
@@ -292,7 +296,7 @@ class Trainer:
                 metrics = self._gradient.accumulate(packed, plan, chosen, self.trained_steps, on_progress)
             return packed, noise, chosen, metrics
 
-        norm, lr, started = 0.0, 0.0, time.monotonic()
+        norm, clipped_norm, lr, started = 0.0, 0.0, 0.0, time.monotonic()
         try:
             packed, noise, chosen, metrics = self._guard.run(gradient)
             pass_seconds = time.monotonic() - started
@@ -304,7 +308,9 @@ class Trainer:
                 limit = self._ranks.share(on_policy_limit(self._config, self._model, metrics.mismatch))
                 skipped = skipped if metrics.problem(limit, for_lag) else None
             if not skipped:
-                norm, lr, skipped = self._step(metrics)
+                outcomes = [bool(row.success) for row in rows if has_advantage(row)]
+                norm, clipped_norm = self._clipping.clip(self._model.parameters(), outcomes)
+                lr, skipped = self._step(metrics, norm)
         finally:
             self._optimizers.zero_grad()
         found = noise.result() if noise and not skipped else None
@@ -313,20 +319,19 @@ class Trainer:
         rollout_ids = [
             row.rollout_id for part, out in zip(parts, chosen.left_out, strict=True) if not out for row in part.rows
         ]
-        return _Done(metrics, norm, packed, found, skipped, tuple(rollout_ids), pass_seconds, lr)
+        return _Done(metrics, norm, clipped_norm, packed, found, skipped, tuple(rollout_ids), pass_seconds, lr)
 
-    def _step(self, metrics: StepMetrics) -> tuple[float, float, Skip | None]:
-        """Clip the gradient and make a step. Return the norm before clipping, the rate, and the reason for a skip."""
-        norm = self._clipping.clip(self._model.parameters())
+    def _step(self, metrics: StepMetrics, norm: float) -> tuple[float, Skip | None]:
+        """Make a step with a gradient that had this norm. Return the rate, and the reason for a skip."""
         if not math.isfinite(norm) or not norm:  # momentum and weight decay would still move the weights
             cause: SkipCause = "not_finite" if norm else "zero_gradient"
-            return norm, 0.0, Skip(cause, f"the gradient norm is {norm} over {named(metrics.group_ids)}")
+            return 0.0, Skip(cause, f"the gradient norm is {norm} over {named(metrics.group_ids)}")
         peak, scale = self._control.rate(self.trained_steps), self._rates.scale(self.trained_steps, metrics)
         self._optimizers.step(scale * (peak / self._config.learner.base_lr))
         self.trained_steps += 1
         if self._average is not None:
             self._average.update()
-        return norm, scale * peak, None
+        return scale * peak, None
 
     def _warn(self, step: int, metrics: StepMetrics, skipped: Skip | None, skips: Sequence[_Done]) -> None:
         clamped, tokens = int(metrics.clamped.sum()), int(metrics.tokens.sum())

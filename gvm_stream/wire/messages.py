@@ -415,6 +415,8 @@ class StepStats(Message, frozen=True, kw_only=True):
     """KL(sampler || policy) per response token trained on, estimated as half the squared log-ratio."""
     variance_seconds: float = 0.0
     """The part of `seconds` that went into measuring `variance`."""
+    clipped_share: float = 0.0
+    """Share of the gradient norms of the batch's optimiser steps that clipping took away."""
 
 
 class StepDone(Message, tag="step", frozen=True, kw_only=True):

@@ -192,6 +192,8 @@ class LearnerReport(TypedDict):
     """Share of the batch's positive advantages that replayed responses had."""
     sampler_kl: NotRequired[float]
     """KL divergence between the sampler and the learner's policy, in nats per token."""
+    clipped_share: NotRequired[float]
+    """Share of the gradient norms of the batch's optimiser steps that clipping took away."""
 
 
 class CensusReport(TypedDict):

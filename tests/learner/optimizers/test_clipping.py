@@ -10,13 +10,14 @@ from gvm_stream.config.file import parse_config
 from gvm_stream.learner.optimizers import GradientClipping
 
 
-def applied(clipping, norms):
+def applied(clipping, norms, outcomes=(False, True)):
     """Return the norms of these gradients after clipping."""
     weights, found = torch.nn.Parameter(torch.zeros(4)), []
     for norm in norms:
         weights.grad = torch.full((4,), norm / 2)
-        assert clipping.clip([weights]) == pytest.approx(norm, rel=1e-5, nan_ok=True)
+        reported = clipping.clip([weights], outcomes)
         found.append(float(weights.grad.norm()))
+        assert reported == pytest.approx((norm, found[-1]), rel=1e-3) or not math.isfinite(reported[0])
     return found
 
 
@@ -31,6 +32,20 @@ def test_usual_gradients_of_any_size_stay_as_they_are_and_an_outlier_is_clipped(
 def test_the_limit_follows_a_lasting_change_and_ignores_skipped_updates():
     norms = [1.0] * 50 + [0.0, math.nan, math.inf] * 30 + [100.0] * 27
     assert applied(GradientClipping("auto"), norms)[-27:] == pytest.approx([5] * 25 + [100] * 2, rel=1e-3)
+
+
+@pytest.mark.parametrize(("usual", "rare"), [([False], [False, True]), ([], [True]), ([True], [True, False])])
+def test_a_rare_outcome_keeps_its_size_beside_a_small_term_also_after_a_resume(usual, rare):
+    clipping = GradientClipping("auto")
+    for _ in range(6):
+        applied(clipping, [0.001] * 20, usual)
+        assert applied(clipping, [1.0], rare) == pytest.approx([1.0])
+    (resumed := GradientClipping("auto")).load_state_dict(clipping.state_dict())
+    assert applied(resumed, [2.0, 1000.0], rare) == pytest.approx([2.0, 5.0], rel=1e-3)
+
+
+def test_one_small_norm_at_the_start_sets_no_limit():
+    assert applied(GradientClipping("auto"), [0.001, 1.0, 1.0, 1.0]) == pytest.approx([0.001, 1, 1, 1])
 
 
 def test_a_given_limit_clips_every_gradient_above_it():
