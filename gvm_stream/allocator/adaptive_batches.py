@@ -75,7 +75,7 @@ class AdaptiveBatches:
 
     def commit(
         self, outcomes: dict[int, list[Scored | None]], tokens: Sequence[int], version: int
-    ) -> list[ClosedGroup]:
+    ) -> tuple[ClosedGroup, ...]:
         """Learn from the outcomes of each prompt, with None for no verdict, and from the `tokens` of each."""
         planner, groups = self._planner, []
         for number, plan in enumerate(self._plans_of([*outcomes], version)):
@@ -86,6 +86,7 @@ class AdaptiveBatches:
             group.tokens = tokens[number]
             closed = close_group(Decision(group, exit="all_ended"), self._prompts.ids[plan.prompt], planner, "", ())
             groups.append((group, closed))
+        to_train = planner.for_training(tuple(closed for _, closed in groups))
         for group, _ in groups:
             self._plans.pop(group.prompt, None)
             learn(group, planner, self._prompts, version)
@@ -95,7 +96,7 @@ class AdaptiveBatches:
         self.monitor.observe_stops(groups)
         planner.observe(batch, groups, variances)
         planner.remember_rewards(groups)
-        return [closed for _, closed in groups]
+        return to_train
 
     def state_dict(self) -> dict[str, Any]:
         planner = self._planner

@@ -458,7 +458,10 @@ class OnlineAllocator:
             The closed groups in the order of the plan, or None while the batch is not complete. Groups without a single
             scored rollout are left out. With `carry_over`, only the next batch to commit can be complete.
         """
-        return None if self.settings.carry_over and step != self.committed_steps else self._scheduler.batch(step)
+        if self.settings.carry_over and step != self.committed_steps:
+            return None
+        groups = self._scheduler.batch(step)
+        return groups and self.planner.for_training(groups)
 
     def reward_scale(self, step: int) -> RewardScale:
         """Return the typical gap between successes and failures, and the tolerance up to which rewards are equal.

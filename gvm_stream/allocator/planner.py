@@ -154,6 +154,10 @@ class GroupPlanner(ABC):
     def coefficients(self, group: OpenGroup, outcomes: GroupRewards) -> GroupCoefficients:
         """Return the coefficients of a group that has ended with at least one scored rollout."""
 
+    def for_training(self, batch: tuple[ClosedGroup, ...]) -> tuple[ClosedGroup, ...]:
+        """Return a complete batch with the coefficients to train with, which may depend on all its groups."""
+        return batch
+
     @abstractmethod
     def observe(
         self, batch: OpenBatch, groups: Sequence[tuple[OpenGroup, ClosedGroup]], variances: Mapping[int, GroupVariance]

@@ -9,7 +9,6 @@ from __future__ import annotations
 import numpy as np
 
 from gvm_stream.allocator.arrays import Floats, Ints
-from gvm_stream.allocator.coefficients import rloo
 
 EPSILON = 1e-4
 """Epsilon that TRL adds to a standard deviation before it divides by it."""
@@ -38,15 +37,6 @@ def with_common_scale(advantages: Floats, rewards: Floats, gap: float, scale_rew
         return advantages
     deviation = float(_moments(rewards, np.zeros(len(rewards), np.int64))[1][0])
     return advantages / max(deviation, gap / 2)
-
-
-def leave_one_out(rewards: Floats, prompts: Ints) -> Floats:
-    """Return each reward minus the mean of the others of its prompt; 0 if these are all equal."""
-    found = np.zeros(len(rewards))
-    for prompt in np.unique(prompts):
-        own = (prompts == prompt) & ~np.isnan(rewards)
-        found[own] = own.sum() * rloo(rewards[own])
-    return found
 
 
 def normalize_then_sum(parts: Floats, weights: Floats, prompts: Ints) -> Floats:

@@ -163,8 +163,6 @@ class AllocatingTrainer(trl.GRPOTrainer):
             return factors * trl_advantages.normalize_then_sum(parts, weights, prompts)
         if not self._adaptive:
             return trl_advantages.sum_then_normalize(advantages, rewards, prompts, self.scale_rewards)
-        if len({*won[~np.isnan(rewards)]}) == 1:  # the reward may have stopped working: as in TRL, ties give nothing
-            advantages = factors * trl_advantages.leave_one_out(rewards, prompts)
         gap = self._groups.allocator.planner.recent_rewards.usual().gap
         return trl_advantages.with_common_scale(advantages, rewards, gap, self.scale_rewards)
 

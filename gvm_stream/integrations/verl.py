@@ -20,6 +20,7 @@ import json
 import math
 import warnings
 from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from hashlib import blake2b
@@ -268,8 +269,7 @@ class Learning(ReplayBuffer):
     def _materialize_batch(self, partition_id: str, uids: list[str], *args: Any, **options: Any) -> KVBatchMeta:
         if partition_id == "train":
             Run.weight_of, Run.won, advantage_of = self._commit(uids)
-            one_outcome = len({*Run.won.values()}) == 1  # the reward may have stopped working: ties give nothing
-            Run.advantage_of = {} if Run.allocator.leave_one_out or one_outcome else advantage_of
+            Run.advantage_of = {} if Run.allocator.leave_one_out else advantage_of
         return super()._materialize_batch(partition_id, uids, *args, **options)
 
     def _clear_groups(self, partition_id: str, uids: set[str], *args: Any, **options: Any) -> None:
@@ -285,18 +285,29 @@ class Learning(ReplayBuffer):
         if not keys:
             return {}, {}, {}
         rewards, successes = read_rewards(keys)
+        groups, versions = rollouts_of(keys), self.prompt_global_steps["train"]
+        # A call to the allocator has one version, and a batch may have a prompt twice.
+        calls: dict[tuple[int, int], list[str]] = defaultdict(list)
+        copies: Counter[str] = Counter()
+        for group in groups:
+            calls[versions[group], copies[names[group]]].append(group)
+            copies[names[group]] += 1
         weight_of, won, advantage_of = {}, {}, {}
-        for group, rollouts in rollouts_of(keys).items():  # one by one, because a batch may have a prompt twice
-            last = [rows[-1] for rows in rollouts.values()]
-            advantage_of[group], weights = Run.allocator.commit(
-                [names[group]] * len(last),
+        for (version, _), together in sorted(calls.items()):
+            rollouts = [rows for group in together for rows in groups[group].values()]
+            last = [rows[-1] for rows in rollouts]
+            committed = Run.allocator.commit(
+                [names[group] for group in together for _ in groups[group]],
                 rewards[last],
-                [sum(tags[keys[row]]["response_len"] for row in rows) for rows in rollouts.values()],
+                [sum(tags[keys[row]]["response_len"] for row in rows) for rows in rollouts],
                 successes=successes[last],
-                version=self.prompt_global_steps["train"][group],
+                version=version,
             )
-            weight_of[group] = float(weights.max())
-            won.update({(group, number): bool(successes[rows[-1]]) for number, rows in rollouts.items()})
+            ends = np.cumsum([len(groups[group]) for group in together])[:-1]
+            by_group = zip(together, *(np.split(values, ends) for values in committed), strict=True)
+            for group, advantages, weights in by_group:
+                advantage_of[group], weight_of[group] = advantages, float(weights.max())
+                won.update({(group, number): bool(successes[rows[-1]]) for number, rows in groups[group].items()})
         return weight_of, won, advantage_of
 
 

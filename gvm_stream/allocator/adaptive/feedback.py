@@ -8,6 +8,7 @@ from collections.abc import Sequence
 import msgspec
 import numpy as np
 
+from gvm_stream.allocator.adaptive.dead_reward import Streak
 from gvm_stream.allocator.adaptive.rule import TargetProgress
 from gvm_stream.allocator.adaptive.subsampling import WorkSums
 from gvm_stream.allocator.adaptive.variance import PromptEvidence, VarianceModel
@@ -85,6 +86,7 @@ class RuleFeedback(msgspec.Struct):
     """True from a share `RARE` of missing verdicts on, until it has fallen to `RARE_AGAIN`."""
     work: WorkSums = WorkSums()
     """Variance and tokens of the recent batches."""
+    streak: Streak = Streak()
 
     @property
     def missing_share(self) -> float:

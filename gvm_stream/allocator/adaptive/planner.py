@@ -23,6 +23,7 @@ from msgspec import structs
 
 from gvm_stream.allocator.adaptive.baseline import PriorBaseline, norm_ratios
 from gvm_stream.allocator.adaptive.curriculum import curriculum_weights, expected_gain, strength_at
+from gvm_stream.allocator.adaptive.dead_reward import with_leave_one_out
 from gvm_stream.allocator.adaptive.exact_total import affordable, with_total
 from gvm_stream.allocator.adaptive.feedback import RuleFeedback
 from gvm_stream.allocator.adaptive.rule import (
@@ -262,6 +263,12 @@ class AdaptivePlanner(GroupPlanner):
         found = coefficients_at_target(group, outcomes)
         return found or GroupCoefficients(rloo(np.array(outcomes.rewards, float)).tolist())
 
+    def for_training(self, batch: tuple[ClosedGroup, ...]) -> tuple[ClosedGroup, ...]:
+        if not self.feedback.streak.after(batch).is_suspect:
+            return batch
+        levels = self.recent_rewards.usual()  # graded rewards without a gap have that baseline anyway
+        return tuple(map(with_leave_one_out, batch)) if levels.gap or levels.binary else batch
+
     def observe(
         self, batch: OpenBatch, groups: Sequence[tuple[OpenGroup, ClosedGroup]], variances: Mapping[int, GroupVariance]
     ) -> None:
@@ -281,6 +288,7 @@ class AdaptivePlanner(GroupPlanner):
 
     def remember_rewards(self, groups: Sequence[tuple[OpenGroup, ClosedGroup]]) -> None:
         super().remember_rewards(groups)
+        self.feedback.streak = self.feedback.streak.after([closed for _, closed in groups])
         if self._lacks_verdicts:
             baseline = "is leave-one-out, because some verdicts are missing"
         elif self.recent_rewards.usual().binary:
