@@ -8,13 +8,14 @@ import json
 import os
 import re
 from collections.abc import Callable, Iterator, Mapping
+from itertools import pairwise
 from typing import Any, TextIO
 from urllib.parse import quote, quote_plus, unquote
 
 HIDDEN = "***"
 SHORTEST = 8
 """Number of characters below which a value cannot be told from ordinary text."""
-LONG = 16
+LONG = 12
 """Number of characters from which a value may be a secret whatever its name is."""
 
 _SECRET_NAME = re.compile(
@@ -68,10 +69,17 @@ def is_path(value: str) -> bool:
 
 
 def looks_random(text: str) -> bool:
-    """Return whether a text is one long word, with twelve letters and digits in a row as no language has them."""
-    if len(text) < LONG or len(text.removeprefix("Bearer ").split()) > 1:
+    """Return whether a text is one word, with `LONG` letters and digits in a row as no language has them."""
+    if len(text.removeprefix("Bearer ").split()) > 1:
         return False
-    return any(not (run.isalpha() or run.isdigit()) for run in re.findall(r"[A-Za-z0-9]{12,}", text))
+    return any(map(_is_mixed, re.findall(f"[A-Za-z0-9]{{{LONG},}}", text)))
+
+
+def _is_mixed(run: str) -> bool:
+    """Return whether letters are mixed with digits, or change their case more often than in joined words."""
+    if not run.isalpha():
+        return not run.isdigit()
+    return 3 * sum(left.isupper() != right.isupper() for left, right in pairwise(run)) > len(run)
 
 
 def url_secrets(text: str) -> Iterator[str]:
@@ -100,7 +108,8 @@ def _secret_variables(environment: tuple[tuple[str, str], ...]) -> dict[str, str
 def spellings(secret: str) -> tuple[str, ...]:
     """Return a secret as it is, and as it stands in a URL, in JSON and in base64, followed by the password in it."""
     content = os.fsencode(secret)
-    found = [secret, quote(content), quote_plus(content), unquote(secret), json.dumps(secret)[1:-1]]
+    in_urls = quote(content), quote(content, safe=""), quote_plus(content), unquote(secret)
+    found = [secret, *in_urls, json.dumps(secret)[1:-1]]
     for start in range(3):  # base64 takes three bytes at a time, so what precedes the secret matters
         whole = (len(content) - start) // 3 * 3
         found.append(base64.b64encode(content[start : start + whole]).decode())

@@ -12,6 +12,7 @@ import uuid
 from collections.abc import Mapping
 from contextlib import suppress
 from importlib.machinery import PathFinder
+from itertools import islice
 from pathlib import Path
 from types import ModuleType
 from typing import Any, TypeVar
@@ -27,6 +28,9 @@ S = TypeVar("S", bound=msgspec.Struct)
 
 SAVED = '"""The reward functions of this run, as gvm_stream.train has saved them."""'
 """First line of the file that `train` writes. It is no module of the user, and must not take the place of one."""
+
+NEEDS = "# needs the environment variables: "
+"""Prefix of the line in which a file that `train` has saved names the variables that its functions hold."""
 
 _imported: dict[str, tuple[str, int]] = {}
 """The user's modules that were imported here, by name, with their file and the time of its last change."""
@@ -106,6 +110,15 @@ def with_options(kind: type[S], name: str, key: str, options: dict[str, Any]) ->
         text, _, where = str(error).partition(" - at `$")
         fields = ", ".join(kind.__struct_fields__) or "no options"
         raise ValueError(f'{key}{where.rstrip("`")}: {text}; "{name}" has {fields}') from error
+
+
+def require_variables(settings: object) -> None:
+    """Raise ConfigError if the settings name a function that `train` has saved, and it holds a variable that is not
+    set. A run would otherwise start, and wait for the reward."""
+    for file in sorted({*re.findall(r'"([^"]+\.py):', msgspec.json.encode(settings).decode())}):
+        with suppress(OSError), open(file, errors="replace") as lines:  # whoever imports it will say what is wrong
+            needed = next((line.removeprefix(NEEDS) for line in islice(lines, 8) if line.startswith(NEEDS)), "")
+            with_secrets({name: f"${{env:{name}}}" for name in needed.split()}, file)
 
 
 def with_secrets(options: Mapping[str, Any], key: str) -> dict[str, Any]:

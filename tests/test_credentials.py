@@ -19,6 +19,8 @@ from tests.support.made_up_secret import SECRET
         ("PGPASSWORD", "hunter2-again"),
         ("AWS_SECRET_ACCESS_KEY", "/made/up+Key"),
         ("GRADER", SECRET),
+        ("GRADER", "made7Up3Key9"),
+        ("GRADER", "mAdeUPkEyOfLetTErs"),
         ("HEADER", f"Bearer {SECRET}"),
         ("DATABASE_URL", "postgres://me:pw@host/db"),
         ("HTTPS_PROXY", "http://me:pw@host:3128"),
@@ -32,6 +34,7 @@ def test_a_secret_is_known_by_its_name_or_its_look(name, value):
     ("name", "value"),
     [
         ("USE_AUTH", "true"),
+        ("TRAINER", "AsyncPolicyTrainer"),
         ("TOKEN_LIMIT", "100000000"),
         ("SORT_KEY", "difficulty"),
         ("EOS_TOKEN", "<|endoftext|>"),
@@ -61,6 +64,7 @@ def test_an_ordinary_value_is_no_secret(name, value):
             "with url: /score?task=math&access_token=*** (refused)",
         ),
         (f'"http://host/?t={SECRET}"', '"http://host/?t=***"'),
+        ("http://host/?code=made7Up3Key9", "http://host/?code=***"),
         ("s3://bucket/a?X-Amz-Signature=abc.", "s3://bucket/a?X-Amz-Signature=***."),
         ("if a&key==b: pass #sig=0", "if a&key==b: pass #sig=0"),
         ("http://host/a?id=a1b2c3d4e5f6a7b8&sort_key=age", "http://host/a?id=a1b2c3d4e5f6a7b8&sort_key=age"),
@@ -74,6 +78,11 @@ def test_urls_lose_their_passwords_and_tokens_only(text, expected):
 def test_a_password_that_is_a_word_is_hidden_only_in_its_url(monkeypatch):
     monkeypatch.setenv("DATABASE_URL", url := "postgres://postgres:postgres@host/db")
     assert hidden(f"postgres is at {url}") == "postgres is at ***"
+
+
+def test_a_password_is_hidden_as_a_url_of_a_database_spells_it(monkeypatch):
+    monkeypatch.setenv("DB_PASSWORD", password := 'madeup@ss/w"1 x')
+    assert hidden(quote(password, safe="")) == "***"
 
 
 def test_a_tool_tells_the_model_no_secret_and_all_else(monkeypatch):

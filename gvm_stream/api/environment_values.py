@@ -5,8 +5,10 @@ from __future__ import annotations
 import os
 import re
 
-from gvm_stream.credentials import LONG, has_public_name, is_path, secret_variables, spellings
+from gvm_stream.credentials import has_public_name, is_path, secret_variables, spellings
 
+ANY_LOOK = 16
+"""Number of characters from which a value may be a secret although it does not look random."""
 LOADER = """
 class _Unpickler(pickle.Unpickler):
     needs_variables = True
@@ -34,6 +36,8 @@ class EnvironmentValues:
         self._names = long | self._secrets
         longest_first = "|".join(map(re.escape, sorted(self._secrets, key=len, reverse=True)))
         self._pattern = re.compile(f"({longest_first or '(?!)'})")
+        self.used: set[str] = set()
+        """The variables that have been saved by their names."""
 
     def saved(self, value: object) -> tuple[type, list[str]] | None:
         """Return the persistent id of a text or of bytes with such a value, and None for any other object. Only a
@@ -50,6 +54,7 @@ class EnvironmentValues:
         if len(parts) == 1:
             return None
         parts[1::2] = [self._names[secret] for secret in parts[1::2]]
+        self.used.update(parts[1::2])
         return type(value), parts
 
     def left_in(self, content: bytes) -> str:
@@ -62,4 +67,4 @@ class EnvironmentValues:
 
 def _may_be_secret(name: str, value: str) -> bool:
     """Return whether a value is one long word, and neither a path, a plain URL nor a name on the hub."""
-    return len(value) >= LONG and not (has_public_name(name) or is_path(value) or re.search(r"[\s/]", value))
+    return len(value) >= ANY_LOOK and not (has_public_name(name) or is_path(value) or re.search(r"[\s/]", value))

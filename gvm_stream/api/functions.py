@@ -40,7 +40,7 @@ from gvm_stream.files import write_atomically
 from gvm_stream.fingerprints.bytecode import nested_codes
 from gvm_stream.fingerprints.objects import LOOK_UPS, functions_fingerprint
 from gvm_stream.fingerprints.sources import MARK
-from gvm_stream.user_code import SAVED, is_local
+from gvm_stream.user_code import NEEDS, SAVED, is_local
 
 SOURCE = """{header}
 
@@ -111,6 +111,7 @@ def save_functions(functions: Mapping[str, Callable[..., object]], folder: Path 
             f"{_bad_variable(pickler)}: {error}; "
             "make such objects in a function with @functools.cache, or in a module of their own"
         ) from error
+    needed = " ".join(sorted(environment.used))
     modules = _with_imported(pickler.modules, pickler.functions)
     values = [(module.__name__, *variable) for module in modules for variable in _variables(module, environment)]
     scalars = (getattr(owner, name) for _, owner, name, _ in values)
@@ -139,6 +140,7 @@ def save_functions(functions: Mapping[str, Callable[..., object]], folder: Path 
         )
     settings = textwrap.indent(settings_code(pickler.packages), "    ")
     header = f"{SAVED}\n{MARK}{with_references(msgspec.json.encode(functions_fingerprint(functions)).decode())}"
+    header += f"\n{NEEDS}{needed}" if needed else ""
     source = SOURCE.format(header=header, loader=LOADER, first=first, last=last, content=saved, settings=settings)
     checksum = xxhash.xxh3_64_hexdigest(repr(sorted(map(with_references, facts))).encode())
     return SavedFunctions(source.encode(), checksum)

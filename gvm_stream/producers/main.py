@@ -35,6 +35,7 @@ from gvm_stream.producers.quantized_base import holding_base, quantized_base
 from gvm_stream.producers.relay import Relay
 from gvm_stream.producers.session import Session
 from gvm_stream.producers.tools import run_episodes
+from gvm_stream.user_code import require_variables
 from gvm_stream.verify.pool import VerifierPool
 from gvm_stream.weights.adapter_file import as_file
 from gvm_stream.weights.host_cache import check_root
@@ -54,6 +55,7 @@ KEPT_BYTES = 256 << 20
 def main(config: Config, name: str = "", membership: Membership | None = None) -> int:
     """Run a producer and return its exit status: 0 if the run is over, and `INTERRUPTED` after a signal."""
     check_root(config.producer.weights_cache)
+    require_variables(config)
     if config.producer.device == "cpu" and config.producer.engine == "transformers":
         keep_freed_memory(KEPT_BYTES)
     with fetching_images(config, "producer"), holding_base(config):

@@ -55,7 +55,7 @@ from gvm_stream.runner.gpus.placement import (
 from gvm_stream.runner.preflight import preflight
 from gvm_stream.runner.supervisor import Supervisor
 from gvm_stream.sizing.weights_folder import delete_published
-from gvm_stream.user_code import with_secrets
+from gvm_stream.user_code import require_variables, with_secrets
 from gvm_stream.verify.code.confinement import require_sandbox
 from gvm_stream.wire.sockets import bind_router
 from gvm_stream.wording import COMMAND_LINE, Wording
@@ -86,6 +86,7 @@ def run(
     if resume and (done := already_done(config, resume)):
         sys.stdout.write(f"{done}\n")
         return 0
+    require_variables(config)
     with _fork_server(config):  # it imports while the run is checked
         start = check_run(config, resume)
         sys.stdout.write("" if resume else _unfinished_run(config))

@@ -7,6 +7,8 @@ import sys
 
 import pytest
 
+from gvm_stream.errors import ConfigError
+from gvm_stream.user_code import require_variables
 from tests.support import ROOT
 from tests.support.made_up_secret import ROTATED, SECRET, files_with_secret
 
@@ -91,6 +93,15 @@ def test_the_functions_get_the_present_secrets_and_need_no_other_variable(projec
 
 def test_a_missing_variable_is_named(project):
     assert "the environment variable GRADER is not set" in python(project, {"WORDS": "any"}, "-c", CALL).stderr
+
+
+def test_a_missing_variable_is_found_without_an_import(project, monkeypatch):
+    settings = {"verifier": {"functions": {f"{project}/run/saved.py:url": 1.0}}}
+    monkeypatch.setenv("WORDS", "any")
+    with pytest.raises(ConfigError, match="needs the environment variable GRADER, which is not set"):
+        require_variables(settings)
+    monkeypatch.setenv("GRADER", ROTATED)
+    require_variables(settings)
 
 
 def test_a_new_key_makes_no_other_reward(project):
