@@ -30,7 +30,7 @@ from gvm_stream.data.images.staged import move_staged_images
 from gvm_stream.data.prompts import BadRow, Prompt, PromptSet, label, set_of
 from gvm_stream.data.rows.source import SourceRows
 from gvm_stream.data.sources import Split
-from gvm_stream.data.split import FEW_PROMPTS, count_trained_on, heldout_share, heldout_twins
+from gvm_stream.data.split import count_trained_on, heldout_share, heldout_twins
 from gvm_stream.data.split import is_held_out as is_held_out
 from gvm_stream.data.store import describe_bad_rows, save_prompt_set
 from gvm_stream.data.tasks import prepare_tasks
@@ -143,7 +143,8 @@ def _require_prompts(data: DataSection, train: list[Prompt], heldout: list[Promp
     for what, sources, prompts in (("training", train_sources, train), ("held-out", own_heldout, heldout)):
         filled = {set_of(prompt.id) for prompt in prompts}
         if empty := next((source for source in sources if source.name not in filled), None):
-            raise DataError(_none_usable(what, empty, bad_rows) + _remedy(what, bad_rows))
+            remedy = "; for a run without evaluations, give no held-out data and set data.heldout_share = 0"
+            raise DataError(_none_usable(what, empty, bad_rows) + remedy * (what == "held-out"))
     if not heldout and data.heldout_share not in (0, DataSection().heldout_share):
         problem = _none_usable(f"held-out (data.heldout_share = {data.heldout_share:g})", train_sources[0], bad_rows)
         raise DataError(f"{problem}; expected more different rows, or 0 for a run without evaluations")
@@ -182,14 +183,6 @@ def _none_usable(what: str, source: PromptSource, bad_rows: Sequence[BadRow]) ->
         position = (data.heldout if what == "held-out" else "") or data.train
     reasons = "; ".join(describe_bad_rows(bad_rows)) or "no row was refused, so there are too few rows"
     return f"{position!r} has no usable {what} row: {reasons}"
-
-
-def _remedy(what: str, bad_rows: Sequence[BadRow]) -> str:
-    if what == "held-out":
-        return "; for a run without evaluations, give no held-out data and set data.heldout_share = 0"
-    if any(bad.problem == "heldout_in_train" for bad in bad_rows):
-        return f"; a run evaluates on its training prompts only if it has at most {FEW_PROMPTS} different ones"
-    return ""
 
 
 def main(arguments: Sequence[str], *, own_process: bool = False) -> int:

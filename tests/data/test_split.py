@@ -2,12 +2,16 @@
 
 import json
 import zlib
+from collections import Counter
 
 import pytest
 from msgspec.structs import replace
 
 from gvm_stream.commands.verify.dataset import check_rows
-from gvm_stream.errors import ConfigError, DataError
+from gvm_stream.config import DataSection
+from gvm_stream.data.prompts import Prompt
+from gvm_stream.data.split import heldout_share
+from gvm_stream.errors import ConfigError
 from gvm_stream.runner.setup.decisions import decide
 from tests.support.code_data import prepared
 from tests.support.init_command import MODEL
@@ -74,9 +78,40 @@ def test_a_few_repeated_tasks_are_told_that_batches_are_smaller_than_asked_for(t
     assert "at most once" not in " ".join(decide(str(MODEL), str(file), [*keys, "data.duplicates=keep"]).notes)
 
 
-def test_a_refused_evaluation_on_the_training_prompts_names_the_limit(decided):
-    with pytest.raises(DataError, match="at most 16 different"):
-        prepared(decided(rows(20, [1]), rows(20, [1])))
+def test_one_data_set_given_twice_is_trained_on_and_said_to_be(decided):
+    found = prepared(decided(rows(40, [1]), rows(40, [1])))
+    assert (len(found.train), len(found.heldout), found.trained_on) == (40, 40, 40)
+
+
+def with_system(text, system="1+1=2"):
+    return [{"role": "system", "content": system}, {"role": "user", "content": text}]
+
+
+@pytest.mark.parametrize("form", [with_system, lambda text: text + "\n", lambda text: " " + text])
+def test_a_system_message_or_white_space_hides_no_held_out_question(decided, form):
+    config = decided([row | {"prompt": form(row["prompt"])} for row in rows(30, [1])], rows(3, [1]))
+    left_out = [(bad.row, bad.problem) for bad in prepared(config).bad_rows]
+    assert left_out == [(bad.row, bad.problem) for bad in check_rows(config).refused]
+    assert left_out == [(row, "heldout_in_train") for row in (1, 2, 3)]
+
+
+def test_tasks_in_system_messages_differ_although_their_questions_are_equal(decided):
+    tasks = [{"prompt": with_system(f"{i % 2}=", f"{i}+1"), "secret": "1"} for i in range(40)]
+    found = prepared(decided(tasks[:36], [tasks[36]]))
+    assert (len(found.train), found.trained_on) == (36, 0)
+
+
+@pytest.mark.parametrize("form", ["system: {variant}\n\nuser: {task}=", "[image images/{task}.png]Is it {variant}?"])
+def test_the_variants_of_a_question_and_the_questions_about_an_image_are_held_out_together(form):
+    prompts = [
+        Prompt(id=f"{task} {variant}", text=form.format(task=task, variant=variant), tokens=b"", answer="1")
+        for task in range(200)
+        for variant in range(3)
+    ]
+    held = heldout_share([prompts], DataSection(train="-", images=True, heldout_share=0.25))
+    tasks = Counter(name.split()[0] for name in held)
+    assert set(tasks.values()) == {3}
+    assert 30 < len(tasks) < 70
 
 
 def test_copies_of_questions_with_an_id_stay_on_one_side(decided):
