@@ -37,6 +37,8 @@ class Prompts:
         self.shuffle = True
         """True to shuffle every epoch; False to keep the order in which the prompts were added."""
         self._offered: Ints | None = None
+        self._turns: Ints | None = None
+        """The offered prompts, each as often as an epoch has it."""
         self._epoch = 0
         self._order: Ints = np.zeros(0, np.int64)
         self._cursor = 0
@@ -73,16 +75,17 @@ class Prompts:
         self._source, self._window = islice(source, self._drawn, None), window
 
     def offer(self, positions: Ints) -> None:
-        """Sample only these prompts from now on. Unless they are those of the present epoch, a new one begins, and no
-        prompt is retired any more. This is not part of the state, and needs equal frequencies."""
-        self._offered = positions
+        """Sample only these prompts from now on, each as often in an epoch as it is named. Unless they are those of the
+        present epoch, a new one begins, and no prompt is retired any more. This is not part of the state, and needs
+        equal frequencies."""
+        self._offered, self._turns = _distinct(positions), positions
         if not np.array_equal(np.sort(positions), np.sort(self._order)):
             self._order, self._cursor = self._order[:0], 0
             self.retired.clear()
 
     @property
     def pool_size(self) -> int:
-        """Number of prompts that an epoch consists of, whether usable or not."""
+        """Number of different prompts that an epoch consists of, whether usable or not."""
         return len(self.ids if self._offered is None else self._offered)
 
     def in_pool(self, indices: Ints) -> Ints:
@@ -125,7 +128,7 @@ class Prompts:
         end, or new prompts come from a source, return those of any usable prompts."""
         if self._sampler is not None:
             return self._sampler.coming(self.usable(), max_prompts)
-        order = self._order[self._cursor : self._cursor + max_prompts]
+        order = _distinct(self._order[self._cursor : self._cursor + max_prompts])
         if len(order) < max_prompts // 8 or self._source is not None:
             first = np.arange(min(self.pool_size, max_prompts))
             order = self._order[first] if len(self._order) == self.pool_size else self.in_pool(first)
@@ -160,7 +163,7 @@ class Prompts:
         self.retirement.readmit(self.retired, version, self.pool_size - len(self.quarantined))
 
     def _begin_epoch(self, taken: set[int]) -> None:
-        order = self.in_pool(np.arange(self.pool_size))
+        order = np.arange(self.pool_size) if self._turns is None else self._turns.copy()
         if self.shuffle:
             np.random.default_rng((self._seed, self._epoch)).shuffle(order)
         if taken:
@@ -252,3 +255,7 @@ class Prompts:
         elif not added:
             frequencies = self._sampler.frequencies.tolist() if self._sampler else [1.0] * len(ids)
             self.strata = Strata((1, frequency, "") for frequency in frequencies)
+
+
+def _distinct(positions: Ints) -> Ints:
+    return np.array([*dict.fromkeys(positions.tolist())], np.int64)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import warnings
+from collections.abc import Iterator
 from dataclasses import replace
 from functools import cache, cached_property, partial
 from typing import Any, Literal
@@ -355,13 +356,17 @@ def has_one_round(settings: Settings) -> bool:
     return by_budget and settings.coefficient == "rloo" and isinstance(budget, Rollouts) and size >= budget.rollouts
 
 
-def warn_without_outcomes(settings: Settings, stacklevel: int) -> None:
-    """Warn of what has no effect where results come as arrays instead of one by one."""
+def needing_outcomes(settings: Settings) -> Iterator[str]:
+    """Yield a sentence on each setting that has no effect where results come as arrays instead of one by one."""
     defaults = dict(zip(Settings.__struct_fields__, Settings.__struct_defaults__, strict=True))
     for name in ("truncated_last", "rounds_ahead", "on_close", "max_attempts"):
         if (value := getattr(settings, name)) != defaults[name]:
-            message = f"{name} = {value!r} has no effect where rewards come as arrays; it is for OnlineAllocator"
-            warnings.warn(message, stacklevel=stacklevel)
+            yield f"{name} = {value!r} has no effect where rewards come as arrays; it is for OnlineAllocator"
+
+
+def warn_without_outcomes(settings: Settings, stacklevel: int) -> None:
+    for message in needing_outcomes(settings):
+        warnings.warn(message, stacklevel=stacklevel)
 
 
 def refuse_online_settings(settings: Settings) -> None:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from hashlib import blake2b
 from typing import Any
 from zlib import crc32
@@ -39,8 +40,19 @@ def numbered(ids: Iterable[str]) -> list[str]:
     return found
 
 
+def shared(ids: Sequence[str], groups: int) -> list[str]:
+    """Return the ids under which rows share their estimates. A batch has an id only once, so the copies of a row take
+    turns among as many numbered ids as they need to get their share of a batch with so many `groups`."""
+    copies, seen, found = Counter(ids), Counter[str](), []
+    for name in ids:
+        number = seen[name] % math.ceil(groups * copies[name] / len(ids))
+        found.append(f"{name}-{number}" if number else name)
+        seen[name] += 1
+    return found
+
+
 def row_ids(rows: Iterable[Any]) -> list[str]:
-    """Return a different id for each row. A `Dataset` is read as it is stored, without decoding or a transform."""
+    """Return the `row_id` of each row. A `Dataset` is read as it is stored, without decoding or a transform."""
     if isinstance(rows, Dataset):
         rows = (row for table in rows.with_format("arrow").iter(batch_size=256) for row in table.to_pylist())
-    return numbered(map(row_id, rows))
+    return [*map(row_id, rows)]

@@ -25,7 +25,7 @@ from gvm_stream.allocator import FixedGroups, Settings
 from gvm_stream.allocator.selection.draw import MIN_CANDIDATES
 from gvm_stream.integrations.checkpoints import STATE
 from gvm_stream.integrations.features import prompt_features
-from gvm_stream.integrations.row_ids import numbered, row_id, row_ids
+from gvm_stream.integrations.row_ids import numbered, row_id, row_ids, shared
 
 STORED = Dataset, list, tuple
 """Types of data sets whose rows can be read beforehand."""
@@ -51,9 +51,11 @@ class Rows:
         self.repeats: int = args.num_generations if does.meets_target else int(settings.budget.rollouts)
         """Number of times that the data loader is to deliver a row. It sets the length of an epoch."""
         self._loader: Any = None
+        self._groups_per_step = args.generation_batch_size // unit
         self._read(dataset)
-        self.groups = FixedGroups(settings, unit, [*self._index_of], seed=args.seed)
-        self._describe([*self._index_of], dataset)
+        names = [*dict.fromkeys(self._ids)]
+        self.groups = FixedGroups(settings, unit, names, seed=args.seed)
+        self._describe(names, map(self._row, names))
         self._window: list[tuple[str, Any]] | None = None
         """Ids and contents of the rows that were delivered last, or None while the whole data set is drawn from."""
         self._window_size = 0
@@ -65,18 +67,19 @@ class Rows:
             self._read(dataset if isinstance(dataset, STORED) else None)
         if state:
             self._load(state)
-        new = [name for name in self._index_of if name not in self.groups.allocator.prompts.position]
+        names = dict.fromkeys(self._ids)
+        new = [name for name in names if name not in self.groups.allocator.prompts.position]
         if state and new:
             warnings.warn(
-                f"train_dataset has {len(new)} of {len(self._index_of)} rows that the checkpoint's had not, or with "
+                f"train_dataset has {len(new)} of {len(names)} rows that the checkpoint's had not, or with "
                 "other values: the allocator starts over for these",
                 stacklevel=1,
             )
-        self._add(new, (self._dataset[self._index_of[name]] for name in new))
+        self._add(new, map(self._row, new))
         if cause := self._own_order():
             self._follow(cause, (state or {}).get("window", ()))
         else:
-            self._offer(self._index_of, shuffle=True)
+            self._offer(self._ids, shuffle=True)
 
     def plan(self, delivered: Sequence[Any], edited: bool, mine: slice) -> tuple[list[str], list[Any]]:
         """Return the id of each rollout of the next generation batch, and the rows of `mine`. `delivered` are the rows
@@ -86,7 +89,7 @@ class Rows:
         rows = {} if self._window is None else self._advance(self._window, delivered)
         planned = [name for name in self.groups.step() for _ in range(self.groups.n)]
         # Each rollout gets a row of its own, because TRL and reward functions write into it.
-        return planned, [deepcopy(rows[i] if rows else self._dataset[self._index_of[i]]) for i in planned[mine]]
+        return planned, [deepcopy(rows[i] if rows else self._row(i)) for i in planned[mine]]
 
     def state_dict(self) -> dict[str, Any]:
         return self.groups.state_dict() | {"window": [name for name, _ in self._window or ()]}
@@ -97,7 +100,13 @@ class Rows:
                 f"train_dataset has {len(dataset)} rows, expected at least the {prompts} prompts of a batch with "
                 f"generation_batch_size = {self._args.generation_batch_size}"
             )
-        self._dataset, self._index_of = dataset, {name: i for i, name in enumerate(row_ids(dataset or ()))}
+        ids = row_ids(dataset or ())
+        self._dataset, self._index_of = dataset, {name: i for i, name in enumerate(numbered(ids))}
+        self._ids = shared(ids, self._groups_per_step)
+        """The allocator's id of each row."""
+
+    def _row(self, name: str) -> Any:
+        return self._dataset[self._index_of[name]]
 
     def _load(self, state: dict[str, Any]) -> None:
         ids = state["roster"]["ids"]
@@ -145,8 +154,8 @@ class Rows:
                 stacklevel=1,
             )
         if alpha := self._settings.retire_alpha:
-            warnings.warn(f"allocation.retire_alpha = {alpha} has no effect, because {cause}", stacklevel=1)
-        known = ((name, self._dataset[self._index_of[name]]) for name in delivered if name in self._index_of)
+            raise ValueError(f"allocation.retire_alpha = {alpha} has no effect, because {cause}; expected 0")
+        known = ((name, self._row(name)) for name in delivered if name in self._index_of)
         self._window, self._window_size = [*known], size
 
     def _advance(self, window: list[tuple[str, Any]], delivered: Sequence[Any]) -> dict[str, Any]:

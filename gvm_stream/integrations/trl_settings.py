@@ -12,13 +12,16 @@ from msgspec import structs
 from trl.trainer.utils import get_config_model_id
 
 from gvm_stream.allocator import Rollouts, Settings
-from gvm_stream.allocator.settings import is_given
+from gvm_stream.allocator.settings import is_given, needing_outcomes
 
 OF_BATCH = "allocation/rollouts", "allocation/token_share"
 """Metrics of the newest batch. The others are of the whole run so far."""
 
 
 def named_settings(allocation: Settings | str | None) -> Settings | None:
+    """Return the settings that `allocation` stands for. Raise ValueError if one of them has no effect in TRL."""
+    for problem in needing_outcomes(allocation) if isinstance(allocation, Settings) else ():
+        raise ValueError(f"allocation.{problem}")
     if allocation is None or isinstance(allocation, Settings):
         return allocation
     if allocation != "adaptive":
@@ -71,7 +74,7 @@ def batch_settings(args: trl.GRPOConfig, allocation: Settings | None) -> Setting
     planned = structs.replace(settings, prompts_per_step=int(prompts), max_lag=1)  # a checkpoint may be a step ahead
     for name in ("prompts_per_step", "max_lag"):
         if is_given(given, name) and (value := getattr(given, name)) != getattr(planned, name):
-            warnings.warn(f"allocation.{name} = {value} has no effect: GRPOConfig sets the batches", stacklevel=3)
+            raise ValueError(f"allocation.{name} = {value} has no effect: leave it out, as GRPOConfig sets the batches")
     return planned
 
 

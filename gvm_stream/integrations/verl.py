@@ -19,7 +19,6 @@ from __future__ import annotations
 import json
 import math
 import warnings
-from collections import defaultdict
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial

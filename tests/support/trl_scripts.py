@@ -186,6 +186,18 @@ def test_sorted_rows_are_trained_on_in_their_order_and_still_selected() -> None:
     assert reward.mixed_share() > 0.25
 
 
+def test_copies_of_a_row_share_their_estimate() -> None:
+    trainer(reward := Noted(), NUMBERED[:60] * 30, max_steps=25).train()
+    late = [number % 5 == 4 for batch in reward.batches[-8:] for number, _ in batch]
+    assert np.mean(late) > 0.6
+
+
+def test_a_row_that_makes_up_half_of_the_data_gets_half_of_the_rollouts() -> None:
+    own = {"allocation": Settings(policy="adaptive", options={"curriculum": 0})}
+    trainer(reward := Noted(lambda _: 0.5), NUMBERED[:60] + NUMBERED[:1] * 60, own=own, max_steps=25).train()
+    assert 0.35 < np.mean([number == 0 for batch in reward.batches for number, _ in batch]) < 0.6
+
+
 def test_a_loader_with_other_batches_is_refused() -> None:
     made = trainer(reward := Noted())
     made.get_train_dataloader = lambda: DataLoader(NUMBERED, 12, collate_fn=list)
@@ -245,7 +257,7 @@ def test_rows_are_known_by_all_their_values() -> None:
     red, blue = (Image.new("RGB", (4, 4), colour) for colour in ("red", "blue"))
     rows = [{"prompt": "p", "image": image} for image in (red, blue, red)]
     for ids in (row_ids(rows), row_ids(Dataset.from_list(rows))):
-        assert (len(set(ids)), ids[2]) == (3, f"{ids[0]}-1")
+        assert (len(set(ids)), ids[2]) == (2, ids[0])
     odd = [{"a": {1: 2}}, {"a": {1: 3}}, {"a": "\ud800"}, {"a": 2**80}, {"a": np.ones(2)}, {"a": torch.zeros(2)}]
     assert len({*map(row_id, odd)}) == len(odd)
     assert row_ids(Dataset.from_list(NUMBERED).shuffle(seed=0).sort("number")) == row_ids(NUMBERED)
@@ -282,11 +294,13 @@ def test_a_given_largest_group_size_is_kept(n, largest) -> None:
     assert max(reward.sizes()) <= largest
 
 
-@pytest.mark.parametrize("given", [{"prompts_per_step": 32}, {"prompts_per_step": 5}, {"max_lag": 3}], ids=str)
-def test_a_setting_that_trl_decides_is_warned_of(given, recwarn) -> None:
+@pytest.mark.parametrize(
+    "given", [{"prompts_per_step": 32}, {"prompts_per_step": 5}, {"max_lag": 3}, {"max_attempts": 2}], ids=str
+)
+def test_a_setting_that_trl_decides_is_refused(given, recwarn) -> None:
     trainer(Noted())
     assert not [warning for warning in recwarn if "has no effect" in str(warning.message)]
-    with pytest.warns(UserWarning, match="allocation.{} = {} has no effect".format(*given, *given.values())):
+    with pytest.raises(ValueError, match="allocation.{} = {} has no effect".format(*given, *given.values())):
         trainer(Noted(), own={"allocation": Settings(policy="adaptive", **given)})
 
 
