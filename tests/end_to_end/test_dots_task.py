@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.support import ROOT
-from tests.support.stream_processes import overrides, report, started
+from tests.support.stream_processes import free_address, report, started
 
 
 def test_only_the_picture_tells_the_answer_and_no_heldout_one_is_trained_on() -> None:
@@ -25,7 +25,8 @@ def test_only_the_picture_tells_the_answer_and_no_heldout_one_is_trained_on() ->
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("engine", ["transformers", pytest.param("vllm", marks=pytest.mark.vllm)])
 def test_the_example_learns_to_count(tmp_path: Path, engine: str) -> None:
-    given, output = overrides(tmp_path, producer__engine=engine), tmp_path / "out.txt"
+    places = [f"--run.dir={tmp_path / 'run'}", f"--stream.address={free_address()}", "--metrics.port=0"]
+    given, output = [*places, f"--producer.engine={engine}"], tmp_path / "out.txt"
     with started(["run", "--example", "images", "--plain", *given], output) as supervisor:
         assert supervisor.wait(550) == 0, output.read_text()
     content = report(tmp_path)

@@ -17,9 +17,9 @@ from msgspec import structs
 from gvm_stream.allocator.coefficients import weighted_rloo
 from gvm_stream.allocator.types import ClosedGroup
 
-MIN_FAILURES, MIN_SUCCESSES = 8, 64
+MIN_STREAK = 8
 """Number of equal outcomes in a row that are not put down to chance. A smaller batch counts together with those before
-it. Successes need more, because they are usual late in a run, and to train on them does little harm."""
+it."""
 
 
 class Streak(msgspec.Struct, frozen=True):
@@ -34,7 +34,7 @@ class Streak(msgspec.Struct, frozen=True):
 
     @property
     def is_suspect(self) -> bool:
-        return self.failures >= MIN_FAILURES or self.successes >= MIN_SUCCESSES
+        return max(self.failures, self.successes) >= MIN_STREAK
 
 
 def with_leave_one_out(group: ClosedGroup) -> ClosedGroup:
