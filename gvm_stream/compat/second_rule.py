@@ -12,7 +12,7 @@ from msgspec.structs import astuple, replace
 
 from gvm_stream.allocator.adaptive.baseline import PriorBaseline
 from gvm_stream.allocator.adaptive.planner import AdaptivePlanner
-from gvm_stream.allocator.arrays import Floats, Ints
+from gvm_stream.allocator.arrays import Bools, Floats, Ints
 from gvm_stream.allocator.objectives import Objective
 from gvm_stream.allocator.open_group import OpenGroup
 from gvm_stream.allocator.planner import GroupCoefficients
@@ -65,3 +65,6 @@ class SecondAdaptivePlanner(AdaptivePlanner):
     @property
     def _lacks_verdicts(self) -> bool:
         return self.feedback.missing_share > RARE
+
+    def _lacking(self, prompts: Ints) -> Bools:
+        return np.zeros(len(prompts), bool)

@@ -9,12 +9,13 @@ import msgspec
 import numpy as np
 
 from gvm_stream.allocator.adaptive.dead_reward import Streak
+from gvm_stream.allocator.adaptive.missing_verdicts import MissingVerdicts, Verdicts
 from gvm_stream.allocator.adaptive.rule import TargetProgress
 from gvm_stream.allocator.adaptive.subsampling import WorkSums
 from gvm_stream.allocator.adaptive.variance import PromptEvidence, VarianceModel
 from gvm_stream.allocator.estimates.table import Estimates
 from gvm_stream.allocator.policies import PromptStats
-from gvm_stream.allocator.statistics.reward_scale import RARE, RARE_AGAIN, RECENT_REWARDS
+from gvm_stream.allocator.statistics.reward_scale import RECENT_REWARDS
 from gvm_stream.allocator.statistics.sampling_variance import GroupVariance
 
 PRIOR_ROLLOUTS, PRIOR_NORMS = 1.0, 0.25
@@ -82,8 +83,7 @@ class RuleFeedback(msgspec.Struct):
     """Discounted numbers of the rollouts that have ended, and of those without a verdict."""
     calibration: float = 1.0
     """Variance of real gradients over that by the squared norms. A given target is divided by it."""
-    lacks_verdicts: bool = False
-    """True from a share `RARE` of missing verdicts on, until it has fallen to `RARE_AGAIN`."""
+    verdicts: MissingVerdicts = msgspec.field(default_factory=MissingVerdicts)
     work: WorkSums = WorkSums()
     """Variance and tokens of the recent batches."""
     streak: Streak = Streak()
@@ -92,10 +92,12 @@ class RuleFeedback(msgspec.Struct):
     def missing_share(self) -> float:
         return self.missing / max(self.rollouts, 1)
 
-    def count_verdicts(self, rollouts: int, missing: int) -> None:
+    def count_verdicts(self, batch: Sequence[Verdicts]) -> None:
+        missing = sum(group.missing for group in batch)
+        rollouts = missing + sum(group.scored for group in batch)
         keep = math.exp(-rollouts / RECENT_REWARDS)
         self.rollouts, self.missing = keep * self.rollouts + rollouts, keep * self.missing + missing
-        self.lacks_verdicts = self.missing_share > (RARE_AGAIN if self.lacks_verdicts else RARE)
+        self.verdicts.observe(batch)
 
     def observe(
         self, target: float, groups: Sequence[tuple[GroupVariance, TargetProgress | None]], *, pooled: bool = False

@@ -26,6 +26,7 @@ from gvm_stream.allocator.adaptive.curriculum import curriculum_weights, expecte
 from gvm_stream.allocator.adaptive.dead_reward import with_leave_one_out
 from gvm_stream.allocator.adaptive.exact_total import affordable, with_total
 from gvm_stream.allocator.adaptive.feedback import RuleFeedback
+from gvm_stream.allocator.adaptive.missing_verdicts import Verdicts
 from gvm_stream.allocator.adaptive.rule import (
     SLACK,
     Adaptive,
@@ -36,7 +37,7 @@ from gvm_stream.allocator.adaptive.rule import (
 )
 from gvm_stream.allocator.adaptive.subsampling import Subsampling, WorkSums
 from gvm_stream.allocator.adaptive.variance import PromptEvidence, predicted_variance
-from gvm_stream.allocator.arrays import Floats, Ints
+from gvm_stream.allocator.arrays import Bools, Floats, Ints
 from gvm_stream.allocator.coefficients import rloo, weighted_rloo
 from gvm_stream.allocator.costs import Costs, TimeModel
 from gvm_stream.allocator.estimates.table import Estimates
@@ -123,7 +124,7 @@ class AdaptivePlanner(GroupPlanner):
     ) -> list[PlannedGroup]:
         """Return the groups of the candidates that `draw` takes, given their odds, the number that the rule wants, and
         the share of controls. Without `skips`, sizes and weights are those of a batch with every candidate."""
-        evidence, levels = self.evidence(stats), self.reward_levels()
+        evidence, levels, lacking = self.evidence(stats), self.reward_levels(), self._lacking(stats.prompts)
         candidates = self.candidates(stats, evidence, strata)
         candidates = candidates if skips else candidates._replace(strength=0.0, max_weight=1.0)
         scale, count = self._scale_and_count(forecast := candidates.forecast(), stats)
@@ -142,7 +143,8 @@ class AdaptivePlanner(GroupPlanner):
             control = place < drawn.shadows or stats.rng.random() < control_share * self.capabilities.curriculum
             fewest = math.ceil(control_size + offset) if control else int(candidates.min_rollouts[i])
             own_scale, most = scale * weight / float(keep_probs[i]), fewest if control else stats.max_rollouts
-            rewards = levels.failure, levels.gap, ratios[i], levels.pass_or_fail
+            gap, binary = (0.0, False) if lacking[i] else (levels.gap, levels.pass_or_fail)
+            rewards = levels.failure, gap, ratios[i], binary
             prior = PriorBaseline(known.a, known.b, *rewards, stats.rng.random())
             sizes = own_scale, fewest, most, rounds and not control, offset
             rule = TargetRule(known, slopes, *sizes, baseline=prior, slack=self._slack)
@@ -170,8 +172,7 @@ class AdaptivePlanner(GroupPlanner):
         return OBJECTIVE if self.policy.curriculum and given == Own() else given
 
     def reward_levels(self) -> RewardLevels:
-        """Return the rewards that the baseline may count on. To leave a response out gives it the baseline as its
-        reward. So while verdicts are missing there is no gap, and the baseline is the mean of the others."""
+        """Return the rewards that the baseline may count on. Without a gap, it is the mean of the others."""
         levels, leave_one_out = self.recent_rewards.usual(), self.leave_one_out or self._lacks_verdicts
         return levels._replace(gap=0.0, binary=False) if leave_one_out else levels
 
@@ -187,17 +188,18 @@ class AdaptivePlanner(GroupPlanner):
         levels, slopes, k = self.reward_levels(), self.feedback.model.slopes, norm_ratios(stats)
         of_outcome, unit = stats.posterior.reward_variance(), self.estimates.rewards.unit or 1
         of_reward = np.maximum(unit * stats.reward_variance(), levels.mean_gap**2 * of_outcome)
-        alone = levels.pass_or_fail and not self._whole_groups  # otherwise a baseline needs a second rollout
+        usual = ~self._lacking(stats.prompts)
+        alone = usual & (levels.pass_or_fail and not self._whole_groups)  # otherwise a baseline needs a second rollout
         found = Candidates(
             variance=stats.weight**2 * np.array([predicted_variance(slopes, one.predictors()) for one in evidence]),
             cost=stats.cost,
             prompt_cost=self._prompt_costs(stats),
             prior_strength=np.array([one.a + one.b for one in evidence]),
-            prior_share=np.ones(len(k)) if levels.binary else levels.gap**2 * of_outcome / of_reward,
+            prior_share=usual * (1.0 if levels.binary else levels.gap**2 * of_outcome / of_reward),
             sensitivity=np.minimum(np.sqrt(k) / (1 - (1 - k) * stats.posterior.mean()), 1),
             preference=self._preferences(self._without_odd_rewards(stats), strata),
             strength=self._strength,
-            min_rollouts=np.full(len(k), min(max(stats.min_rollouts, 1 if alone else 2), stats.max_rollouts)),
+            min_rollouts=np.minimum(np.maximum(stats.min_rollouts, np.where(alone, 1, 2)), stats.max_rollouts),
             max_rollouts=stats.max_rollouts,
         )
         return found.with_good_baselines() if self.capabilities.sets_prompt_count and self.feedback.rollouts else found
@@ -214,7 +216,10 @@ class AdaptivePlanner(GroupPlanner):
 
     @property
     def _lacks_verdicts(self) -> bool:
-        return self.feedback.lacks_verdicts
+        return self.feedback.verdicts.widespread
+
+    def _lacking(self, prompts: Ints) -> Bools:
+        return self.feedback.verdicts.of(prompts)
 
     @property
     def _slack(self) -> float:
@@ -272,8 +277,7 @@ class AdaptivePlanner(GroupPlanner):
     def observe(
         self, batch: OpenBatch, groups: Sequence[tuple[OpenGroup, ClosedGroup]], variances: Mapping[int, GroupVariance]
     ) -> None:
-        ended = [entry for group, _ in groups for entry in group.entries if entry]
-        self.feedback.count_verdicts(len(ended), sum(isinstance(entry, Missing) for entry in ended))
+        self.feedback.count_verdicts([_verdicts(group) for group, _ in groups])
         own = [(group.prior, closed.members[: group.first]) for group, closed in groups if not group.assisted]
         self.feedback.curriculum.check([(prior, [one.accepted for one in members]) for prior, members in own])
         self.feedback.work = self.feedback.work.after([self._work(*one) for one in groups if one[1].members])
@@ -290,7 +294,7 @@ class AdaptivePlanner(GroupPlanner):
         super().remember_rewards(groups)
         self.feedback.streak = self.feedback.streak.after([closed for _, closed in groups])
         if self._lacks_verdicts:
-            baseline = "is leave-one-out, because some verdicts are missing"
+            baseline = "is leave-one-out, because many verdicts are missing"
         elif self.recent_rewards.usual().binary:
             baseline = PASS_OR_FAIL
         else:
@@ -326,6 +330,11 @@ class AdaptivePlanner(GroupPlanner):
         self.feedback = msgspec.convert(state.get("shares", {}), RuleFeedback)
         if "selector" in state:
             self.draw.load_state_dict(state["selector"])
+
+
+def _verdicts(group: OpenGroup) -> Verdicts:
+    missing = sum(isinstance(entry, Missing) for entry in group.entries)
+    return Verdicts(group.prompt, sum(map(bool, group.entries)) - missing, missing)
 
 
 def next_round(group: OpenGroup) -> Decision:

@@ -29,7 +29,7 @@ FLOOR_QUANTILE = 0.05
 RECENT_REWARDS = 1024
 """Number of recent successes, and of recent failures, whose rewards are kept."""
 RARE = 0.005
-"""Share of the rollouts up to which odd rewards, or missing verdicts, change nothing outside their own groups."""
+"""Share of the rollouts up to which odd rewards change nothing outside their own groups."""
 RARE_AGAIN = RARE / 4
 """Share at which they count as rare again, so that the baseline does not switch back and forth."""
 MAX_SCALE_RATIO = 4.0

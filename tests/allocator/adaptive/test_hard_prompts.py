@@ -125,7 +125,7 @@ def switches(states):
 
 
 def test_missing_verdicts_at_the_limit_switch_the_baseline_once():
-    pool, binary = Kinds([0.5], missing=0.005), [True]
+    pool, binary = Kinds([0.5], missing=0.05), [True]
     for _ in range(100):
         pool.train(1)
         binary.append(pool.allocator.planner.reward_levels().binary)
