@@ -27,15 +27,21 @@ class TinyPolicy:
     async def rollout(self, prompt: str) -> RolloutResult:
         if self.rng.random() < 0.02:
             raise RuntimeError("out of memory")
-        answer, tokens = self.rng.choice(10, p=self._probabilities(prompt)), self.rng.geometric(0.05)
+        probabilities = self._probabilities(prompt)
+        answer, tokens = self.rng.choice(10, p=probabilities), self.rng.geometric(0.05)
         grad_sq_norm = np.sum(self._score(prompt, answer) ** 2)
         for _ in range(0, tokens, 4):
             await anyio.lowlevel.checkpoint()  # stands for the engine, which takes longer for more tokens
-        return RolloutResult(answer == self.right[prompt], response=answer, tokens=tokens, grad_sq_norm=grad_sq_norm)
+        response = answer, probabilities[answer]
+        return RolloutResult(answer == self.right[prompt], response=response, tokens=tokens, grad_sq_norm=grad_sq_norm)
 
     def train(self, batch: TrainingBatch) -> None:
-        """Make one gradient step. A learner whose rollouts are sampled far ahead would also correct for their lag."""
-        gradient = sum(rollout.factor * self._score(rollout.prompt, rollout.response) for rollout in batch.rollouts)
+        """Make one gradient step. Most rollouts were sampled by earlier weights, so each gets its importance ratio."""
+        gradient = np.zeros_like(self.weights)
+        for rollout in batch.rollouts:
+            answer, when_sampled = rollout.response
+            ratio = self._probabilities(rollout.prompt)[answer] / when_sampled
+            gradient += rollout.factor * ratio * self._score(rollout.prompt, answer)
         self.weights = self.weights + LEARNING_RATE * gradient
 
     def mean_reward(self) -> float:

@@ -84,6 +84,8 @@ class RolloutCaller:
         self._suspects: dict[PromptId, _Suspect] = {}
         self._transient: deque[str] = deque(maxlen=TRANSIENT_ERRORS)
         """Kinds of errors after which the same prompt has returned."""
+        self._timeouts, self._warn_at = 0, 1
+        """Number of rollouts that have timed out while other calls returned, and that of the next warning."""
         self._good: PromptId | None = None
         """Prompt of the last call that has returned."""
         self._logged: int | None = None
@@ -103,6 +105,8 @@ class RolloutCaller:
             attempts_left -= 1
             suspect = self._suspects[item.prompt]
             controls, timed_out = suspect.controls, isinstance(result, TimeoutError)
+            if timed_out and self._returned > returned:
+                self._warn_of_timeout()
             if attempts_left <= 0 and not timed_out and self._may_lack_room(suspect):
                 if retried := await self._retry_ahead(item.prompt, suspect):
                     return retried
@@ -123,6 +127,19 @@ class RolloutCaller:
             await anyio.sleep(FIRST_PAUSE_S if item.attempt or attempts_left <= 0 else 0)
             if attempts_left > 0:
                 return Failed(reason=repr(result))  # not `Expired`, which the ledger remembers for a late report
+
+    def _warn_of_timeout(self) -> None:
+        """Warn at the 1st, 10th, 100th time-out and so on. Unlike an error, it depends on the response."""
+        self._timeouts += 1
+        if self._timeouts == self._warn_at:
+            self._warn_at *= 10
+            log.warning(
+                "%d of %d rollouts have timed out (timeout_s = %g) and are sampled again, so the gradient leaves out "
+                "slow responses; raise timeout_s, or end a slow response in the rollout function and score it",
+                self._timeouts,
+                self._timeouts + self._returned,
+                self._timeout_s,
+            )
 
     @property
     def _busy(self) -> bool:

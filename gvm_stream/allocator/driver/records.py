@@ -48,8 +48,9 @@ class WeightedRollout(msgspec.Struct, frozen=True, kw_only=True):
     """`RolloutResult.response`; None if the rollout function returned a bare reward."""
     reward: float
     factor: float
-    """The loss of the batch is the sum of -factor * log pi(response). The factor includes the baseline, the weight of
-    the prompt and the mean over prompts. A rollout with 0 may be skipped."""
+    """The loss of the batch is the sum of -factor * pi(response) / q(response), where q is the policy that sampled the
+    response. The factor includes the baseline, the weight of the prompt and the mean over prompts. A rollout with 0 may
+    be skipped."""
     lag: int
     """Number of batches that were committed since the rollout began, at most `Settings.max_lag`."""
     rollout_id: int

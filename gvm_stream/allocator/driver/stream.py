@@ -60,7 +60,7 @@ async def stream_batches(
         allocator.add(["a", "b", "c", "d"])
         async with stream_batches(allocator, rollout) as batches:
             async for batch in batches:
-                ...  # train on the sum of -r.factor * log pi(r.response) for r in batch.rollouts
+                ...  # the loss is the sum of -r.factor * pi(r.response) / sampler(r.response) for r in batch.rollouts
 
     asyncio.run(main())
     ```
@@ -80,7 +80,8 @@ async def stream_batches(
             Cancellation is anyio's: clean-up that awaits needs `anyio.CancelScope(shield=True)`.
         concurrency: Greatest number of calls of `rollout` at a time. A busy engine gets fewer.
         timeout_s: Seconds after which a call is cancelled and counts as failed; `math.inf` for never. Only the time in
-            which the loop waits for a batch counts.
+            which the loop waits for a batch counts. The retry replaces a slow response, which biases the gradient, so
+            time-outs are logged as warnings.
         patience_s: Seconds of such waiting for which an engine that fails on all prompts may recover. It is probed
             with at least three further calls, whose results are discarded. Running calls get `timeout_s`.
 
