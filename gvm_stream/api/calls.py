@@ -95,7 +95,7 @@ def kept_evaluation(stored: Mapping[str, object], before: Mapping[str, object]) 
     """Return the `stored` keys of evaluations that a resumed run keeps unless its call gives them: those that the call
     `before` has left open, and always the prompts, since other prompts would supersede all scores so far."""
     chosen = [key for key in ("eval.samples", "eval.every_steps") if key not in before]
-    return {key: stored[key] for key in ("eval.prompts", *chosen)}
+    return {key: stored[key] for key in ("eval.prompts", "eval.fit_to_time", *chosen)}
 
 
 def find_run(call: CallRecord, keys: Mapping[str, object], wanted: Path, checkpoint: str = "") -> Match | None:

@@ -22,6 +22,7 @@ from gvm_stream.broker.dispatcher import Dispatcher
 from gvm_stream.broker.ending import Ending
 from gvm_stream.broker.history.problems import hopeless
 from gvm_stream.broker.history.record import SUPERSEDED
+from gvm_stream.broker.history.suspects import rows_to_check
 from gvm_stream.broker.learner_side import LearnerSide
 from gvm_stream.broker.peers import Peer
 from gvm_stream.broker.producer_side import ProducerSide
@@ -72,7 +73,7 @@ class Broker:
             log.warning(SUPERSEDED.format(step))
         if problem := self.dispatcher.judge_groups(prompts.comparing):
             raise ConfigError(problem)
-        self.left_out, self.sampled = left_out(prompts, config.eval.prompts), prompts.sampled
+        self.prompts, self.left_out = prompts, left_out(prompts, config.eval.prompts)
 
         self.context = context = BrokerContext(config, self.dispatcher, metrics, now)
         self.ending = ending = Ending(context, now)
@@ -213,4 +214,9 @@ class Broker:
 
     def report(self, now: float) -> RunReport:
         """Return the content of report.json. Call this once the run is done."""
-        return status.report(self, now) | {"heldout_prompts": len(self.dispatcher.state.evaluation.prompts)}
+        state, report = self.dispatcher.state, status.report(self, now)
+        report["heldout_prompts"] = len(state.evaluation.prompts)
+        report["heldout_fitted"] = state.evaluation_size.prompts
+        report["set_aside"] = len(state.unscorable.set_aside)
+        report["rows_to_check"] = rows_to_check(state, self.prompts)
+        return report

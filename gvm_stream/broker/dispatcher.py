@@ -30,6 +30,7 @@ from gvm_stream.broker.journal import (
     GroupsBegan,
     LastBatchChosen,
     Lost,
+    ProcessLost,
     Reported,
     Restarted,
     RewardCodeRead,
@@ -248,6 +249,9 @@ class Dispatcher:
         self.costs.forget(peer.key)
         interrupted = stopping or peer.inherited or peer.outage is not None
         self.expire(peer, list(peer.leases.values()), f"{peer.label} {why}", seconds, interrupted=interrupted)
+
+    def process_lost(self, role: str) -> None:
+        self._apply(ProcessLost(role))
 
     # --- the learner ---
 

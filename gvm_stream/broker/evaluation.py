@@ -6,7 +6,7 @@ from __future__ import annotations
 import math
 import statistics
 from collections import Counter, deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from itertools import compress, takewhile
 from typing import Any
 
@@ -206,6 +206,15 @@ class Evaluation:
         queue, others = ([prompt for prompt in reversed(self.prompts) for _ in range(n)] for n in (samples, greedy))
         part = EvalRound(step, version, len(others), 0, others) if greedy else None
         self._rounds.append(EvalRound(step, version, len(queue), len(queue) + len(others), queue, greedy=part))
+
+    def extend(self, finished: EvalRound, prompts: Sequence[PromptId]) -> None:
+        """Continue a round that has just finished with these prompts, which `self.prompts` has gained."""
+        before = len(self.prompts) - len(prompts)
+        for part in filter(None, (finished, finished.greedy)):
+            part.queue = [prompt for prompt in reversed(prompts) for _ in range(part.planned // before)]
+            part.planned += len(part.queue)
+            finished.left += len(part.queue)
+        self._rounds.appendleft(finished)
 
     def abandon(self) -> list[int]:
         """Drop the unfinished rounds. Return the ids of their running rollouts, whose results will be ignored."""

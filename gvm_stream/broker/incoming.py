@@ -23,6 +23,7 @@ from gvm_stream.broker.journal import (
 from gvm_stream.broker.peers import Peer
 from gvm_stream.broker.run_state import RunState
 from gvm_stream.config import Config
+from gvm_stream.reward_signal import MAX_EXPLANATION
 from gvm_stream.sample import is_evaluation
 from gvm_stream.wire import messages as m
 from gvm_stream.wire.check import open_rollouts
@@ -80,9 +81,8 @@ class IncomingRollouts:
             if item and not is_evaluation(rollout_id):
                 self._missing.see(item.step, outcome, last_attempt=item.attempt >= last_attempt)
             rejected = rollout.rejected[: m.MAX_ANSWER_CHARACTERS]
-            results.append(
-                AttemptResult(rollout_id, rollout.attempt, outcome, digest, rejected, rollout.parts, rollout.guessed)
-            )
+            details = rejected, rollout.parts, rollout.guessed, rollout.error[:MAX_EXPLANATION]
+            results.append(AttemptResult(rollout_id, rollout.attempt, outcome, digest, *details))
         for position, result in enumerate(results if any(invalid) else ()):
             if self._state.group_of(result.rollout_id) in invalid:
                 failed = Failed(reason="a rollout of its group cannot be used", tokens=result.outcome.tokens)

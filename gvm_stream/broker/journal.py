@@ -8,7 +8,7 @@ from gvm_stream.allocator.types import Outcome
 from gvm_stream.broker.costs.meter import MeasuredCosts
 from gvm_stream.wire.messages import StepDone
 
-REVISION = 6
+REVISION = 7
 """Revision of the rules by which entries change the state. A journal is replayed by the rules that it was written with,
 so a change of these needs a new revision. A change of the plans of new batches needs none, since `Asked` has them."""
 
@@ -45,7 +45,8 @@ class AttemptResult(_Entry, frozen=True, array_like=True, gc=False):
     rejected: str = ""
     parts: dict[str, float] = {}
     guessed: bool = False
-    """Whether the success was guessed; as in `Rollout`, like `rejected` and `parts`."""
+    """Whether the success was guessed; as in `Rollout`, like `rejected`, `parts` and `error`."""
+    error: str = ""
 
 
 class Reported(_Entry, tag="report", frozen=True, array_like=True, gc=False):
@@ -146,6 +147,12 @@ class Upgraded(_Entry, tag="upgrade", frozen=True, array_like=True, gc=False):
     revision: int
 
 
+class ProcessLost(_Entry, tag="dead", frozen=True, array_like=True, gc=False):
+    """A producer or a learner has died."""
+
+    role: str
+
+
 class Restarted(_Entry, tag="restart", frozen=True, array_like=True, gc=False):
     """The allocator was restarted at this point."""
 
@@ -160,6 +167,7 @@ Entry = (
     | CheckpointsAdvanced
     | RunEnded
     | Restarted
+    | ProcessLost
     | LastBatchChosen
     | LengthEstimated
     | CostsMeasured

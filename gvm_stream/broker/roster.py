@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-from collections import Counter
 
 from gvm_stream.broker.context import BrokerContext
 from gvm_stream.broker.ending import Ending
@@ -36,8 +35,6 @@ class Roster:
         self._successors = Successors(context.peers, context.config.stream.silence_s)
         self.last_learner: Peer | None = None
         """The learner that has joined last, also if it has been taken for dead."""
-        self.lost: Counter[str] = Counter()
-        """Number of processes that died, by role, since this allocator process was started."""
         self.expected_producers = 0
         """Number of producers that would be connected if none had died."""
         self.unaccounted_tokens = 0
@@ -77,7 +74,7 @@ class Roster:
                 log.info("%s continues after batch %d and trains again up to %d", peer.label, next_step, committed)
         if hello.role != "observer":
             if replaced is not None and replaced.identity != identity:
-                self.lost[hello.role] += 1
+                self._context.dispatcher.process_lost(hello.role)
                 self._context.crash_loops.left(replaced, "started again", now)
             if not replaced or replaced.identity != identity or replaced.joined_at is None:  # not a repeated hello
                 log.info("%s has joined%s", peer.label, " again" if replaced else "")
@@ -110,7 +107,7 @@ class Roster:
         for peer, why in self._peers.dead(now, self._context.config.stream):
             if peer.role != "observer":
                 log.warning("%s is taken for dead: %s", peer.label, why)
-                self.lost[peer.role] += 1
+                self._context.dispatcher.process_lost(peer.role)
             if peer.role == "learner":
                 self._ending.learner_died(now)
             self._leave(peer, why, now)

@@ -30,13 +30,14 @@ from gvm_stream.allocator.types import (
 )
 from gvm_stream.broker.comparability import evaluation_settings
 from gvm_stream.broker.costs.meter import MeasuredCosts
-from gvm_stream.broker.evaluation import Evaluation
+from gvm_stream.broker.evaluation import EvalRound, Evaluation
 from gvm_stream.broker.evaluation_schedule import (
     abandon_evaluations,
     change_measure,
     evaluate_if_due,
     outdates_evaluation,
 )
+from gvm_stream.broker.evaluation_size import EvaluationSize
 from gvm_stream.broker.first_prior import samples_alike, take_prior
 from gvm_stream.broker.history.categories import CategoryShares
 from gvm_stream.broker.history.entropy import ADVICE, MEANING
@@ -47,6 +48,7 @@ from gvm_stream.broker.history.record import Record
 from gvm_stream.broker.history.rejected import RejectedAnswers
 from gvm_stream.broker.history.rewards import watch_reward, watch_verdict
 from gvm_stream.broker.history.rows import EvalRow
+from gvm_stream.broker.history.set_aside import UnscorableRows
 from gvm_stream.broker.history.stops import LastStops
 from gvm_stream.broker.journal import (
     Asked,
@@ -58,6 +60,7 @@ from gvm_stream.broker.journal import (
     LastBatchChosen,
     LengthEstimated,
     Lost,
+    ProcessLost,
     Reported,
     Restarted,
     RewardCodeRead,
@@ -73,7 +76,7 @@ from gvm_stream.compat import replay
 from gvm_stream.config import Config
 from gvm_stream.config.allocator_settings import allocator_settings
 from gvm_stream.data.mixing import add_training_sets
-from gvm_stream.data.prompts import PromptSet
+from gvm_stream.data.prompts import PromptSet, measured, set_of
 from gvm_stream.errors import StreamError
 from gvm_stream.methods import PromptMethod, load_methods
 from gvm_stream.sample import is_evaluation
@@ -125,6 +128,9 @@ class RunState:
             heldout, self.allocator.account, config.allocation.max_attempts, config.eval_sampling.max_tokens
         )
         self.flaky = FlakyPrompts(config.verifier.flaky_share)
+        self.unscorable = UnscorableRows()
+        self._heldout = heldout
+        self._set_evaluation_size(EvaluationSize.at_start(config))
         self.record = Record()
         self.rejected = RejectedAnswers()
         self.stops = LastStops(len(self.allocator.prompts.ids))
@@ -208,6 +214,8 @@ class RunState:
                     self.allocator.planner.reward_floor = RewardFloor()
                     change_measure(self)
                 self.reward_code = entry.checksum
+            case ProcessLost():
+                self.record.lost[entry.role] = self.record.lost.get(entry.role, 0) + 1
             case Restarted():
                 self.record.restarted()
                 if (prompts := self.allocator.prompts).exhausted:  # the cause may have been removed
@@ -277,6 +285,8 @@ class RunState:
             done.step, done.version, {Disposition(name): rollout_ids for name, rollout_ids in done.fates.items()}
         )
         self.newest_version = max(self.newest_version, done.version)
+        if self._rules.sets_rows_aside:
+            self.unscorable.after_batch(allocator, reward_works=any(done.fates.values()), quiet=again)
         for prompt in quarantined.difference(allocator.quarantined):
             self.flaky.forget(prompt)
         self.seconds = entry.seconds
@@ -309,6 +319,11 @@ class RunState:
     def steps(self) -> int:
         """Number of batches after which the run ends, as far as it is known."""
         return min(self.config.run.steps, self.last.steps) if self.last else self.config.run.steps
+
+    @property
+    def evaluated_prompts(self) -> int:
+        """Number of prompts that evaluations take of each held-out set, at most."""
+        return self.evaluation_size.prompts or self.config.eval.prompts
 
     @property
     def harm(self) -> str:
@@ -393,6 +408,8 @@ class RunState:
             "revision": self.revision,
             "comparing": list(self.comparing),
             "rejected": msgspec.to_builtins(self.rejected),
+            "unscorable": msgspec.to_builtins(self.unscorable),
+            "evaluation_size": msgspec.to_builtins(self.evaluation_size),
             "stops": self.stops.state_dict(),
             "categories": self.categories.state_dict(),
             **self.methods.state_dict(PromptMethod),
@@ -425,6 +442,8 @@ class RunState:
         self._set_comparing(tuple(state.get("comparing", ())))
         self.methods.load_state_dict(PromptMethod, state)
         self.rejected = msgspec.convert(state.get("rejected", {}), RejectedAnswers)
+        self.unscorable = msgspec.convert(state.get("unscorable", {}), UnscorableRows)
+        self._set_evaluation_size(msgspec.convert(state.get("evaluation_size", {}), EvaluationSize))
         self.stops.load_state_dict(state.get("stops", {}))
         self.categories.load_state_dict(state.get("categories", {}))
 
@@ -432,6 +451,8 @@ class RunState:
         """Take over the state of a run that had another configuration until now. Batches that are planned keep their
         prompts and their numbers of rollouts."""
         self.load_state_dict(before.state_dict() | {"length": None})
+        if self.config.eval.prompts != before.config.eval.prompts or not self.config.eval.fit_to_time:
+            self._set_evaluation_size(EvaluationSize())
         same_prompts = self.evaluation.prompts == before.evaluation.prompts
         if not same_prompts or evaluation_settings(self.config) != evaluation_settings(before.config):
             change_measure(self)
@@ -451,6 +472,7 @@ class RunState:
         self.owners = {rollout_id: owner for rollout_id, owner in self.owners.items() if is_evaluation(rollout_id)}
         self.rejected, self.stops, self.categories = fresh.rejected, fresh.stops, fresh.categories
         self.flaky.load_state_dict([])
+        self.unscorable = fresh.unscorable
         self.methods.load_state_dict(PromptMethod, fresh.methods.state_dict(PromptMethod))
         self.record.forget_rewards()
         if self.allocator.committed_steps < self.steps or not spent(self, self.seconds).reached(self.config.run):
@@ -475,6 +497,20 @@ class RunState:
         if comparing:
             self.allocator.planner.plan_whole_groups()
 
+    def _set_evaluation_size(self, size: EvaluationSize) -> None:
+        self.evaluation_size, self.evaluation.prompts = size, self._heldout
+        if size.prompts and self._prompts:
+            self.evaluation.prompts = [prompt.id for prompt in measured(self._prompts, size.prompts)]
+
+    def _grows(self, finished: EvalRound) -> bool:
+        """Let the first evaluation go on with more prompts if there is time. Return whether it does."""
+        size, before = self.evaluation_size, set(self.evaluation.prompts)
+        size.grow(self.config, self.seconds, max(Counter(map(set_of, self._heldout)).values()))
+        self._set_evaluation_size(size)
+        if size.growing:
+            self.evaluation.extend(finished, [prompt for prompt in self.evaluation.prompts if prompt not in before])
+        return size.growing
+
     def _set_trends(self, trends: bool) -> None:
         self.trends = trends
         replay.follow_trends(self.allocator, trends)
@@ -486,8 +522,10 @@ class RunState:
 
     def _set_costs(self, costs: MeasuredCosts | None) -> None:
         self.costs = costs
-        self.allocator.set_costs(costs.delays if costs else None, allocate=self.config.allocation.cost == "seconds")
-        if costs and self.allocator.planner.capabilities.meets_target and self.methods.trains_by_advantage:
+        adaptive = self.allocator.planner.capabilities.meets_target
+        by_seconds = self.config.allocation.cost == "seconds" and not adaptive
+        self.allocator.set_costs(costs.delays if costs else None, allocate=by_seconds)
+        if costs and adaptive and self.methods.trains_by_advantage:
             self.allocator.planner.costs = costs.totals
 
     def _expect(self, length: LengthEstimated | None) -> None:
@@ -506,7 +544,8 @@ class RunState:
         if held_out:
             truncated_last = self.allocator.settings.truncated_last and self._rules.reward_scale
             reception, finished = self.evaluation.tell(rollout_id, attempt, outcome, truncated_last=truncated_last)
-            if finished is not None:
+            self.evaluation_size.see_verdict(self.seconds)
+            if finished is not None and not (self.evaluation_size.growing and self._grows(finished)):
                 finished.lower_stand_ins(self.record.heldout_floor)
                 if finished.step == 0 and self._takes_prior and (finished.complete or self._rules.prior_from_part):
                     take_prior(self.allocator, finished, self._prompts)

@@ -16,6 +16,7 @@ from gvm_stream.allocator.types import Disposition
 from gvm_stream.broker.history.report import build_report, environment
 from gvm_stream.broker.run_length import spent
 from gvm_stream.config.credentials import shown
+from gvm_stream.data.store import left_out
 from gvm_stream.metrics import Metrics
 from gvm_stream.metrics.labels import Reason
 from gvm_stream.metrics.table import OUTCOMES, VARIANCES, by_acceptance
@@ -220,15 +221,15 @@ def report(broker: Broker, now: float) -> RunReport:
         flaky=[msgspec.to_builtins(prompt) for prompt in state.flaky.report()],
         faults={
             "allocator_restarts": state.record.restarts,
-            "learners_lost": broker.roster.lost["learner"],
-            "producers_lost": broker.roster.lost["producer"],
+            "learners_lost": state.record.lost.get("learner", 0),
+            "producers_lost": state.record.lost.get("producer", 0),
             "messages_refused": broker.context.refused,
             "lost_batches": state.lost_batches,
         },
         environment=environment(),
         config=msgspec.to_builtins(broker.config),
-        left_out=broker.left_out,
-        heldout_sampled=broker.sampled,
+        left_out=left_out(broker.prompts, state.evaluated_prompts),
+        heldout_sampled=broker.prompts.sampled,
     )
     found["judged_in_groups"] = bool(state.comparing)
     found["harm"] = state.harm

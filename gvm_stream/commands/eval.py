@@ -125,7 +125,7 @@ def _evaluate(
     for prompt, completion, verdict in zip(asked, completions, verdicts, strict=True):
         if isinstance(verdict, VerdictScored):
             cut = completion.finish == "length" and config.verifier.overlong.mode != "score" and not verdict.accepted
-            stand_in = completion.stand_in or cut
+            stand_in = completion.stand_in or cut or bool(verdict.error)
             found.add(prompt.id, verdict.reward, success=verdict.accepted and not stand_in, stand_in=stand_in)
             found.parts.add(verdict.parts)
     found.lower_stand_ins(RewardFloor())

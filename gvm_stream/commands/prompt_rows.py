@@ -6,8 +6,10 @@ from pathlib import Path
 
 import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from gvm_stream.allocator.selection.states import STATES
+from gvm_stream.broker.history.suspects import suspects
 from gvm_stream.broker.recovery import initial_state, recover
 from gvm_stream.broker.resuming import SPOOL, read_config
 from gvm_stream.broker.run_state import RunState
@@ -39,6 +41,10 @@ class PromptRow(msgspec.Struct, frozen=True, kw_only=True):
     prompt: str
     stop_reason: str = ""
     """Why its newest group has stopped."""
+    check: str | None = None
+    """Why to check the row: one of `suspects.CAUSES`, or None."""
+    why: str = ""
+    """The evidence for that, in words."""
 
 
 def read_state(run: Path) -> tuple[RunState, PromptSet]:
@@ -56,7 +62,8 @@ def read_state(run: Path) -> tuple[RunState, PromptSet]:
 
 
 def read_prompt_rows(run: Path) -> list[PromptRow]:
-    """Return a row for each training prompt of a run. Raise the errors of `read_state`."""
+    """Return a row for each training prompt of a run: first those to check, then the others by their estimates, and
+    last those that were not sampled. Raise the errors of `read_state`."""
     state, prompts = read_state(run)
     allocator, positions, version = state.allocator, np.arange(len(prompts.train)), max(state.newest_version, 0)
     stats, states = allocator.planner.prompt_stats(positions, version), allocator.planner.states(positions, version)
@@ -83,4 +90,6 @@ def read_prompt_rows(run: Path) -> list[PromptRow]:
                 stop_reason=reasons[i],
             )
         )
-    return rows
+    first = {one.position: replace(rows[one.position], check=one.cause, why=one.why) for one in suspects(state)}
+    others = (row for position, row in enumerate(rows) if position not in first)
+    return [*first.values(), *sorted(others, key=lambda row: (not row.successes, row.pass_rate))]

@@ -4,7 +4,8 @@ command.
 With `--json`, a line has `id`, `prompt`, `answer` and `state`; `pass_rate`, and as `strength` the number of rollouts
 that this estimate is worth; the counts `visits` (groups), `successes` and `failures`; the expected `tokens` and
 `energy` (squared gradient norm) of a rollout; and the first 80 characters of the most frequent `rejected_answer`, with
-`rejected_count` as a lower bound. `stop_reason` says why its newest group has stopped.
+`rejected_count` as a lower bound. `stop_reason` says why its newest group has stopped. `check` is `set_aside`,
+`wrong_gold`, `hard` or null, and `why` has the evidence.
 """
 
 from __future__ import annotations
@@ -24,10 +25,10 @@ if TYPE_CHECKING:
 
 SHOWN = 20
 STATES = ("active", "solved", "hopeless", "quarantined")
-HEADER = ("id", "state", "estimate", "accepted", "tokens", "gold", "most rejected", "prompt", "last group")
+HEADER = ("id", "state", "estimate", "accepted", "tokens", "gold", "most rejected", "prompt", "last group", "check")
 ORDER = (
-    "Prompts that were never accepted come first, by how often one and the same answer was rejected: their gold\n"
-    "answer may be wrong. The others follow by their estimate, and those that were not sampled come last."
+    "Rows to check come first: those that were set aside, those whose gold answer is likely wrong, and those that\n"
+    "are merely hard. The others follow by their estimate, and those that were not sampled come last."
 )
 LEGEND = (
     "estimate: posterior mean of the pass rate. Its prior comes from the other prompts, so after a few rollouts it\n"
@@ -59,7 +60,6 @@ def _prompts(options: argparse.Namespace, overrides: list[str]) -> int:
 
     everything = read_prompt_rows(options.run)
     rows = [row for row in everything if options.state in (None, row.state)]
-    rows.sort(key=_order)
     if options.json:
         sys.stdout.writelines(json.dumps(msgspec.to_builtins(row)) + "\n" for row in rows[: options.number])
         return 0
@@ -72,15 +72,6 @@ def _prompts(options: argparse.Namespace, overrides: list[str]) -> int:
     return 0
 
 
-def _order(row: PromptRow) -> tuple[int, int, float]:
-    """Return the sort key. A quarantined prompt may have no scored rollout although it was sampled."""
-    if row.successes:
-        return 1, 0, row.pass_rate
-    return (
-        (0, -row.rejected_count, row.pass_rate) if row.failures or row.state == "quarantined" else (2, 0, row.pass_rate)
-    )
-
-
 def _table(rows: Sequence[PromptRow]) -> Iterator[str]:
     lines = [HEADER, *map(_cells, rows)]
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
@@ -89,9 +80,12 @@ def _table(rows: Sequence[PromptRow]) -> Iterator[str]:
 
 
 def _cells(row: PromptRow) -> tuple[str, ...]:
+    from gvm_stream.broker.history.suspects import CAUSES
+
     rejected = "-" if row.rejected_answer is None else f"{_short(row.rejected_answer, 16)} ({row.rejected_count}x)"
     numbers = f"{row.pass_rate:.3f}", f"{row.successes} of {row.successes + row.failures}", f"{row.tokens:,.0f}"
-    return row.id, row.state, *numbers, _short(row.answer, 16), rejected, _short(row.prompt, 40), plain(row.stop_reason)
+    texts = _short(row.answer, 16), rejected, _short(row.prompt, 40), plain(row.stop_reason)
+    return row.id, row.state, *numbers, *texts, plain(f"{CAUSES[row.check]}: {row.why}") if row.check else ""
 
 
 def _short(text: str, width: int) -> str:

@@ -52,6 +52,8 @@ class JournalRules(NamedTuple):
     """The adaptive rule and the scales of rewards are not those of `first_rule.py`."""
     recorded_plans: bool = True
     """They are not those of `second_rule.py` either, and learned estimates have offsets by label."""
+    sets_rows_aside: bool = True
+    """Rows that can never be scored are quarantined."""
 
     def configure(self, allocator: OnlineAllocator, methods: Methods) -> None:
         allocator.estimates.max_tokens = methods.max_cost if self.counts_judge_cost else methods.max_sampling_cost
@@ -75,13 +77,14 @@ class JournalRules(NamedTuple):
 
 def rules_of(revision: int) -> JournalRules:
     """Return the rules of a revision. Journals up to 14a68be have revision 0, those of 079d087b 1, those of
-    0c76aed3 4, and those of 0a835b18 5."""
+    0c76aed3 4, those of 0a835b18 5, and those of 2411fc60 6."""
     if revision >= 1:
         return JournalRules(
             reward_scale=revision >= 2,
             controls_meet_target=revision >= 3,
             corrected_rule=revision >= 5,
             recorded_plans=revision >= 6,
+            sets_rows_aside=revision >= 7,
         )
     return JournalRules(
         counts_judge_cost=False,
@@ -93,6 +96,7 @@ def rules_of(revision: int) -> JournalRules:
         controls_meet_target=False,
         corrected_rule=False,
         recorded_plans=False,
+        sets_rows_aside=False,
     )
 
 

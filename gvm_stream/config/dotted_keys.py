@@ -69,6 +69,8 @@ def implied_keys(given: Mapping[str, Any]) -> dict[str, Any]:
         keys["run.steps"] = UNLIMITED_STEPS
     if given.get("eval.temperature", "auto") == "auto":
         keys["eval.greedy"] = True
+    if "eval.prompts" not in given:
+        keys["eval.fit_to_time"] = True
     if given.get("environment.agent") and not any(key.startswith(REWARD_KEYS) for key in given):
         keys["verifier.kind"] = "agent"
     return keys

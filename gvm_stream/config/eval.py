@@ -33,6 +33,13 @@ class EvalSection(Section, frozen=True, kw_only=True, forbid_unknown_fields=True
             "has true unless eval.temperature is set."
         ),
     ] = False
+    fit_to_time: Annotated[
+        bool,
+        Meta(
+            description="Whether evaluations take fewer than eval.prompts if their measured time would exceed a "
+            "quarter of run.max_seconds. A new run has true unless you set eval.prompts."
+        ),
+    ] = False
     top_p: Annotated[
         float, Meta(gt=0, le=1, description="Evaluations sample from the likeliest tokens with this total probability.")
     ] = 1.0

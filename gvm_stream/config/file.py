@@ -183,7 +183,7 @@ def parse_config(raw: dict[str, Any], source: str, overrides: AnyOverrides = (),
     check_recipe(explicit.get("run.recipe"), place("run.recipe"))
     implying = explicit if with_recipe else explicit | {"run.recipe": ""}
     recipe = recipe_keys(implying)
-    implied = implied_keys(implying) | ({} if with_recipe else {"eval.greedy": False})
+    implied = implied_keys(implying) | ({} if with_recipe else {"eval.greedy": False, "eval.fit_to_time": False})
     raw = merged(copy.deepcopy(nested(implied)), raw)
     try:
         config = msgspec.convert(raw, Config)

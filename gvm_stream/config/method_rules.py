@@ -59,18 +59,20 @@ def require_whole_responses(config: Config) -> None:
         )
 
 
-def _check_subsampling(config: Config, loss: Loss) -> None:
-    learner, cost = config.learner, config.allocation.options.get("training_cost", 0)
+def trains_on_every_rollout(learner: LearnerSection, loss: Loss) -> str:
+    """Return the key of the learner that gives a gradient to rollouts without an advantage, or an empty string."""
     causes = {
         "kl_coefficient": learner.kl_coefficient,
         "entropy_bonus": learner.entropy_bonus,
         "loss": loss.every_rollout,
     }
-    if (
-        cost not in (0, "auto")
-        and config.allocation.policy == "adaptive"
-        and (key := next(filter(causes.get, causes), ""))
-    ):
+    return next(filter(causes.get, causes), "")
+
+
+def _check_subsampling(config: Config, loss: Loss) -> None:
+    learner, cost = config.learner, config.allocation.options.get("training_cost", 0)
+    key = trains_on_every_rollout(learner, loss)
+    if key and cost not in (0, "auto") and config.allocation.policy == "adaptive":
         raise ValueError(
             f"allocation.options.training_cost = {cost} saves nothing with learner.{key} = {getattr(learner, key)}, "
             'which trains on every rollout; expected "auto" or 0'

@@ -110,6 +110,14 @@ def _warnings(report: RunReport) -> Rows:
         yield "likely wrong", problem
     if missing := terminal.without_verdict(report.get("without_verdict", {})):
         yield "no verdict", missing
+    if errors := terminal.without_verdict(report.get("reward_errors", {})):
+        yield "reward errors", f"counted as failures: {errors}"
+    if rows := report.get("set_aside"):
+        yield "set aside", f"{rows:,} row{'s' * (rows > 1)} that could never be scored; see gvm-stream prompts"
+    if any(row["cause"] == "wrong_gold" for row in report.get("rows_to_check", ())):
+        yield "rows to check", "some gold answers are likely wrong; see gvm-stream prompts"
+    if fitted := report.get("heldout_fitted"):
+        yield "evaluations", f"{fitted} prompts of each held-out set, since more did not fit into run.max_seconds"
     valid = valid_evaluations(report)
     if void := [row for row in report["history"]["evaluations"] if row not in valid]:
         yield "not counted", "; ".join(map(_why_not_counted, void[:1] + void[1:][-1:])) + f" ({len(void)} in all)"

@@ -9,7 +9,7 @@ from inspect import isfunction, signature
 from typing import Any, Literal, TypeVar
 
 from gvm_stream.config import Config
-from gvm_stream.config.method_rules import built_in_estimators, check_methods
+from gvm_stream.config.method_rules import built_in_estimators, check_methods, trains_on_every_rollout
 from gvm_stream.config.rollout_cost import max_cost, max_sampling_cost
 from gvm_stream.errors import ConfigError
 from gvm_stream.estimators.advantages import ADVANTAGES, Advantage
@@ -86,7 +86,7 @@ class Methods:
     def trains_by_advantage(self) -> bool:
         """True if the learner is known to spend no time on a rollout whose advantage is 0."""
         learner = self.config.learner
-        on_all = self.loss.every_rollout or learner.kl_coefficient or learner.entropy_bonus
+        on_all = trains_on_every_rollout(learner, self.loss)
         return not (on_all or self.first_pass or self.needs_no_reward or ":" in learner.loss)
 
     def models(self) -> dict[str, str]:

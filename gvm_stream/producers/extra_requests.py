@@ -20,7 +20,7 @@ from gvm_stream.producers.relay import Relay
 from gvm_stream.sample import SampleKind
 from gvm_stream.verify.outages.scoring import score
 from gvm_stream.verify.pool import VerifierPool
-from gvm_stream.verify.verdict import Verdict, VerdictScored
+from gvm_stream.verify.verdict import Verdict, VerdictScored, VerdictUnscorable
 from gvm_stream.wire.messages import Canary
 
 log = logging.getLogger(__name__)
@@ -198,6 +198,8 @@ class WithExtraRequests(Relay):
             with self._holds.hold(answers.ids):
                 verdicts = await score(self._pool, items)
         for number, verdict in zip(complete, verdicts, strict=False):
+            if isinstance(verdict, VerdictScored) and verdict.error:  # only the allocator knows a stand-in's worth
+                verdict = VerdictUnscorable(verdict.error)
             if isinstance(verdict, VerdictScored):
                 rewards[number] = verdict.reward
             elif verdict.cause not in self._problems:

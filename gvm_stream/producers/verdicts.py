@@ -16,6 +16,7 @@ from gvm_stream.producers.engines.base import Completion, Request
 from gvm_stream.producers.groups import ComparisonWatch, Ended
 from gvm_stream.producers.holds import Holds
 from gvm_stream.sample import is_evaluation
+from gvm_stream.verify.answers import answer_text
 from gvm_stream.verify.outages.scoring import can_go_down, score
 from gvm_stream.verify.pool import VerifierPool
 from gvm_stream.verify.verdict import Verdict, VerdictScored, VerifyItem
@@ -24,6 +25,8 @@ from gvm_stream.wire.kept import encode_kept
 from gvm_stream.wire.payload import pack, sampled_spans
 
 Decode = Callable[[Sequence[int]], str]
+ANSWER_TOKENS = 64
+"""Number of tokens at the end of a response in which its answer is looked for."""
 
 
 class Verdicts:
@@ -158,7 +161,7 @@ class Verdicts:
             outcome=Scored(
                 reward=verdict.reward,
                 success=success,
-                stand_in=completion.stand_in,
+                stand_in=completion.stand_in or bool(verdict.error),
                 tokens=tokens,
                 seconds=seconds,
                 oldest_version=min(versions),
@@ -176,5 +179,15 @@ class Verdicts:
             greedy=request.temperature == 0,
             explanation=verdict.explanation,
             judge_usage=usage,
-            rejected="" if verdict.accepted else verdict.extracted[: m.MAX_ANSWER_CHARACTERS],
+            rejected="" if verdict.accepted else self._answer(completion, verdict)[: m.MAX_ANSWER_CHARACTERS],
+            error=verdict.error,
         )
+
+    def _answer(self, completion: Completion, verdict: VerdictScored) -> str:
+        """Return the answer that the verifier has extracted. If a reward of the user names none, return the end of the
+        response's last line, by which equal answers are known as well."""
+        if verdict.extracted or verdict.expected or completion.finish == "length":
+            return verdict.extracted
+        ending = self._decode(completion.last_turn[-ANSWER_TOKENS:].tolist())
+        last_line = (answer_text(ending, self._config.verifier.answer_marker) or ending).strip().rpartition("\n")[2]
+        return last_line.rpartition("####")[2].strip()[-m.MAX_ANSWER_CHARACTERS :]

@@ -7,6 +7,7 @@ the other parts, one response at a time, and combine them (`scheduler.py`).
 from __future__ import annotations
 
 import resource
+from collections import defaultdict
 from collections.abc import Callable, Collection, Sequence, Set
 from contextlib import suppress
 from functools import partial
@@ -17,6 +18,7 @@ from msgspec.structs import replace
 
 from gvm_stream.config.verifier import MODEL_KINDS, VerifierSection, used_kinds, verifier_problem
 from gvm_stream.verify import rules
+from gvm_stream.verify.outages.errors import ScoredResponses
 from gvm_stream.verify.outages.watch import OutageWatch
 from gvm_stream.verify.parts.client import ServiceClient
 from gvm_stream.verify.parts.gather import Gathering, parts_of
@@ -46,6 +48,7 @@ class VerifierPool:
         self._workers = Workers(settings, self._template, self.stats)
         self._services: dict[str, list[ServiceClient]] = {}
         self._kinds: set[str] = set()
+        self.scored_responses: defaultdict[str, ScoredResponses] = defaultdict(ScoredResponses)
         self._preparing = anyio.Lock()
 
     async def __aenter__(self) -> VerifierPool:

@@ -12,7 +12,7 @@ import msgspec
 
 from gvm_stream.credentials import hidden
 from gvm_stream.reward_signal import is_success
-from gvm_stream.verify.faults import Fault, fault_of_error
+from gvm_stream.verify.faults import Fault, causes, fault_of_error
 
 _LIBRARY = re.compile(r"/gvm_stream/|/lib/python3|^<frozen")
 
@@ -76,6 +76,8 @@ class VerdictScored(msgspec.Struct, frozen=True, tag="scored"):
     """The response's share of the tokens that a judge has read and written."""
     skipped: tuple[str, ...] = ()
     """The functions of a sum that have returned None."""
+    error: str = ""
+    """The error that the response causes in the reward. It is a failure then, and `reward` is a stand-in."""
 
     @property
     def accepted(self) -> bool:
@@ -94,12 +96,14 @@ class VerdictUnscorable(msgspec.Struct, frozen=True, tag="unscorable"):
     cause: Cause = "other"
     fault: Fault = ""
     """Kind of server fault behind the failure, if any."""
+    raised: bool = False
+    """True for an error of the reward's code that is neither a time-out nor a server's."""
 
 
 Verdict = VerdictScored | VerdictUnscorable
 
 TIMEOUT = VerdictUnscorable("verifier timeout", "timeout")
-CRASHED = VerdictUnscorable("verifier crashed", "crashed")
+CRASHED = VerdictUnscorable("verifier crashed", "crashed", raised=True)
 
 
 class GivenVerdict(msgspec.Struct, frozen=True):
@@ -130,4 +134,6 @@ def failed(kind: str, error: BaseException) -> VerdictUnscorable:
     if isinstance(error, MemoryError) or "allocate memory" in str(error):
         where += "; verifier.memory_mib may be too low"
     reason = f"verifier {kind} failed: {type(error).__name__}: {hidden(str(error))[:200]}{where}"
-    return VerdictUnscorable(reason, fault=fault_of_error(error))
+    fault = fault_of_error(error)
+    timed_out = any("timeout" in kind.__name__.lower() for one in causes(error) for kind in type(one).__mro__)
+    return VerdictUnscorable(reason, fault=fault, raised=not (fault or timed_out))

@@ -196,6 +196,8 @@ class Rollout(Message, HasRolloutId, tag="rollout", frozen=True, kw_only=True):
     """Number of calls to a judge, and of its tokens, since the producer's last rollout."""
     greedy: bool = False
     """True if it was decoded greedily. Producers of earlier releases ignore `WorkOrder.greedy`."""
+    error: str = ""
+    """As in `VerdictScored`."""
 
 
 class RolloutReport(Message, tag="rollouts", frozen=True, kw_only=True):

@@ -196,6 +196,23 @@ class LearnerReport(TypedDict):
     """Share of the gradient norms of the batch's optimiser steps that clipping took away."""
 
 
+class RowToCheck(TypedDict):
+    """A training row that may be bad. Texts are cut at 200 characters."""
+
+    id: str
+    """Id of its prompt, which ends with the number of the row."""
+    cause: str
+    """`set_aside`, `wrong_gold` if its gold answer is likely wrong, or `hard`."""
+    why: str
+    """The evidence, in words."""
+    prompt: str
+    """Its prompt."""
+    answer: str
+    """Its gold answer."""
+    rejected_answer: str | None
+    """The answer that was rejected most often."""
+
+
 class CensusReport(TypedDict):
     """The allocator's estimates after a batch."""
 
@@ -386,6 +403,8 @@ class RunReport(TypedDict):
     """Number of batches before the last change of the reward. Their rewards are not comparable with later ones."""
     heldout_prompts: NotRequired[int]
     """Number of prompts in an evaluation; 0 in a run without evaluations."""
+    heldout_fitted: NotRequired[int]
+    """Number of prompts of each held-out set if fewer than `eval.prompts` fitted into `run.max_seconds`; else 0."""
     heldout_sampled: NotRequired[bool]
     """True if `eval.prompts` is a random sample of each held-out set; false or missing if it is the first rows."""
     left_out: NotRequired[list[LeftOut]]
@@ -427,6 +446,12 @@ class RunReport(TypedDict):
     """Prompts with unreliable verdicts: `prompt`, `reason`, and the numbers `scored`, `unscorable`, `disagreements`."""
     without_verdict: NotRequired[dict[str, int]]
     """Number of responses without a verdict, by reason."""
+    reward_errors: NotRequired[dict[str, int]]
+    """Number of responses that made the reward fail and count as failures, by error."""
+    set_aside: NotRequired[int]
+    """Number of training rows that were set aside because no response to them could be scored."""
+    rows_to_check: NotRequired[list[RowToCheck]]
+    """The first 20 training rows that `gvm-stream prompts` says to check."""
     judge: NotRequired[dict[str, int]]
     """Numbers of `calls` to `verifier.judge` and of its `tokens`."""
     harm: NotRequired[str]

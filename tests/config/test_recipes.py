@@ -67,7 +67,7 @@ def test_a_recipe_with_fixed_groups_gives_every_prompt_the_same(name: str, sizes
 
 def test_without_a_recipe_every_key_has_its_default() -> None:
     config = parse_config({"model": {"path": "m"}, "data": {"train": "t"}}, "a.toml")
-    assert config == Config(model=config.model, data=config.data, eval=EvalSection(greedy=True))
+    assert config == Config(model=config.model, data=config.data, eval=EvalSection(greedy=True, fit_to_time=True))
 
 
 @pytest.mark.parametrize(

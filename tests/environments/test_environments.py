@@ -65,7 +65,8 @@ def test_a_rewritten_conversation_and_another_one_begin_new_contexts() -> None:
 @pytest.mark.stream
 @pytest.mark.timeout(3 * TIMEOUT_S)
 def test_a_producer_that_is_killed_during_episodes_costs_only_its_unfinished_rollouts(tmp_path: Path) -> None:
-    given = overrides(tmp_path, run__steps="3", allocation__prompts_per_step="8", allocation__max_lag="0")
+    # Without a success in the first two batches, version 1 would first be sampled in the last evaluation.
+    given = overrides(tmp_path, run__steps="3", allocation__prompts_per_step="24", allocation__max_lag="0")
     given = [one for one in given if not one.startswith(("--data.", "--allocation.rollouts"))]
     output, config = tmp_path / "out.txt", str(ROOT / "examples" / "second_chance.toml")
     with Gate(tmp_path) as gate, started(["run", config, "--plain", *given], output) as supervisor:

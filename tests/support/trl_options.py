@@ -135,8 +135,8 @@ def test_a_resumed_run_allocates_like_one_that_went_on() -> None:
     resumed = build(**options)
     resumed.train("out/checkpoint-2")
     assert_same(resumed, whole)
+    more = [*ROWS, *(row | {"prompt": row["prompt"] * 2} for row in ROWS)]
     with pytest.warns(UserWarning, match="train_dataset has 4 of 8 rows that the checkpoint's had not"):
-        more = [*ROWS, *(row | {"prompt": row["prompt"] * 2} for row in ROWS)]
         build(**options, rows=Dataset.from_list(more)).train("out/checkpoint-2")
     state = Path("out/checkpoint-2", STATE)
     state.write_bytes(state.read_bytes()[:50])

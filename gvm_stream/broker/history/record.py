@@ -49,6 +49,10 @@ class Record(msgspec.Struct):
     """Number of responses that the verifier has been asked about."""
     without_verdict: dict[str, int] = {}
     """Maps each reason for a missing verdict to the number of responses. The first `MAX_REASONS` reasons are kept."""
+    reward_errors: dict[str, int] = {}
+    """The same for the errors that responses have caused in the reward, and for which they count as failures."""
+    lost: dict[str, int] = {}
+    """Number of processes that have died, by role."""
     before_restart: tuple[int, int] = (0, 0)
     """Number of responses judged, and of those without a verdict, when the allocator was last restarted."""
     rewards: RewardHistory = msgspec.field(default_factory=RewardHistory)
@@ -115,12 +119,7 @@ class Record(msgspec.Struct):
     def judge(self, reason: str | None) -> bool:
         """Count one response, with the reason if it has no verdict. Return True if this reason is a new one."""
         self.judged += 1
-        if reason is None:
-            return False
-        new = reason not in self.without_verdict and len(self.without_verdict) < MAX_REASONS
-        reason = reason if new or reason in self.without_verdict else OTHER_REASONS
-        self.without_verdict[reason] = self.without_verdict.get(reason, 0) + 1
-        return new
+        return reason is not None and count_reason(self.without_verdict, reason)
 
     def step_done(
         self,
@@ -217,3 +216,11 @@ class Record(msgspec.Struct):
         rows = self.evaluations
         end = bisect_right(rows, step, key=lambda row: row.step)
         return next((row for row in rows[end - 1 : end] if row.step == step and row.valid), None)
+
+
+def count_reason(counts: dict[str, int], reason: str) -> bool:
+    """Count a reason, and return whether it is a new one. Those beyond the first `MAX_REASONS` are counted together."""
+    new = reason not in counts and len(counts) < MAX_REASONS
+    reason = reason if new or reason in counts else OTHER_REASONS
+    counts[reason] = counts.get(reason, 0) + 1
+    return new

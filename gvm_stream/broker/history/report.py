@@ -82,6 +82,7 @@ def build_report(
         "quarantined_prompts": quarantined,
         "flaky_prompts": flaky,
         "without_verdict": record.without_verdict,
+        "reward_errors": record.reward_errors,
         "diagnosis": record.diagnosis,
         "judge": {"calls": record.judge_calls, "tokens": record.judge_tokens},
         "seconds": round(seconds, 3),

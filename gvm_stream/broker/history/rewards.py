@@ -11,6 +11,7 @@ from gvm_stream.allocator.types import (
     WorkItem,
 )
 from gvm_stream.broker.evaluation import GREEDY
+from gvm_stream.broker.history.record import count_reason
 from gvm_stream.broker.journal import (
     AttemptResult,
 )
@@ -42,9 +43,13 @@ def watch_verdict(state: RunState, item: WorkItem, result: AttemptResult, *, qua
     reason = result.outcome.reason if isinstance(result.outcome, Unscorable) else None
     if state.record.judge(reason):
         log.warning("a response got no verdict: %s", reason)
+    if result.error and count_reason(state.record.reward_errors, result.error):
+        log.warning("a response counts as a failure, because it makes the reward fail: %s", result.error)
+    if not is_evaluation(item.rollout_id):
+        state.unscorable.observe(item.prompt, result.outcome)
     reward = result.outcome.reward if isinstance(result.outcome, Scored) else None
-    # Where responses are compared, the same text rightly gets different rewards.
-    state.flaky.observe(item.prompt, item.rollout_id if state.comparing else result.digest, reward)
+    # Where responses are compared, and with a stand-in, the same text rightly gets different rewards.
+    state.flaky.observe(item.prompt, item.rollout_id if state.comparing or result.error else result.digest, reward)
     if quarantine and not is_evaluation(item.rollout_id) and state.flaky.is_flaky(item.prompt):
         log.warning("prompt %s is quarantined: its verdicts cannot be trusted", item.prompt)
         state.allocator.quarantine(item.prompt, temporary=True)

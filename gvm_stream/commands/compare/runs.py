@@ -136,7 +136,7 @@ def _read(path: Path, name: str) -> ComparedRun:
         "success_guessed": success_guessed(report),
         "reward_code": report.get("reward_code", ""),
         "evaluations": report["history"].get("evaluations"),
-        "config": {**defaults(), **_without_own_folder(dotted(report["config"]))},
+        "config": {**defaults(), **_without_own_folder(dotted(report["config"])), **_fitted(report)},
     }
     try:
         run = msgspec.convert(given, ComparedRun)
@@ -148,6 +148,11 @@ def _read(path: Path, name: str) -> ComparedRun:
     with suppress(TypeError, KeyError, AttributeError):  # a damaged entry only loses a note
         notes = {measure: change_doubt(report) or greedy_note(report, measure) for measure in get_args(Measure)}
     return msgspec.structs.replace(run, evaluations=rows, greedy_notes=notes)
+
+
+def _fitted(report: RunReport) -> dict[str, int]:
+    """Return the number of evaluated prompts, if the run's time has lowered it."""
+    return {"eval.prompts": prompts} if (prompts := report.get("heldout_fitted")) else {}
 
 
 def _heldout_rows(report: RunReport) -> str:

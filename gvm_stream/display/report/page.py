@@ -14,6 +14,7 @@ from markupsafe import Markup, escape
 
 from gvm_stream.allocator.types import Disposition
 from gvm_stream.broker.completions.text import ShownRollout, decoded, lines, shortened
+from gvm_stream.broker.history.suspects import CAUSES
 from gvm_stream.broker.rollout_log import FOLDER, read_samples
 from gvm_stream.config import UNLIMITED_STEPS, Config
 from gvm_stream.display.report import charts
@@ -71,6 +72,7 @@ def render(report: RunReport, name: str, run: Path | None = None) -> str:
             tiles=_tiles(report),
             conclusions=[*verdicts(report), *target_verdicts(report)],
             left_out=report.get("left_out", []),
+            rows_to_check=_rows_to_check(report),
             curves=target_charts(report) + _curves(report),
             tokens=_tokens(report),
             census=sampling_charts(report) + census_charts(report),
@@ -351,6 +353,13 @@ def _objective(report: RunReport, config: Config) -> Chart:
         include=(0.0, 2.0),
         note=text,
     )
+
+
+def _rows_to_check(report: RunReport) -> list[tuple[str, ...]]:
+    return [
+        (row["id"], CAUSES[row["cause"]], row["why"], row["answer"], row["rejected_answer"] or "-", row["prompt"])
+        for row in report.get("rows_to_check", ())
+    ]
 
 
 def _faults(report: RunReport) -> list[tuple[str, str]]:

@@ -102,6 +102,7 @@ def decide_evaluation(draft: Draft, work: Workload, sets: Sequence[int]) -> None
     wanted = plan.prompts if "eval.prompts" in draft else _wanted(plan)
     if "eval.prompts" not in draft:
         plan = replace(plan, prompts=_affordable(plan, wanted))
+        draft.decide("eval.fit_to_time", True, "fewer prompts if the measured time does not fit into run.max_seconds")
     draft.decide("eval.prompts", plan.prompts, "at most, of each held-out set; more give a smaller margin")
 
     more = replace(plan, samples=SAMPLES)

@@ -11,7 +11,7 @@ from gvm_stream.config.verifier import ANSWER_KINDS, VerifierSection
 from gvm_stream.errors import StreamError
 from gvm_stream.verify.parts.gather import parts_of
 from gvm_stream.verify.pool import VerifierPool
-from gvm_stream.verify.verdict import Verdict, VerifyItem
+from gvm_stream.verify.verdict import Verdict, VerdictScored, VerifyItem
 
 SELF_CONTAINED = (ANSWER_KINDS - {"code"}) | {"format", "agent"}
 """Verifiers that depend on nothing but rollout and gold answer."""
@@ -38,7 +38,23 @@ async def score(
     }
     ranked = "judge" in comparing and "judge" in parts_of(settings, items[0].kind)
     asks_reward = len(texts) >= (2 if ranked else 1)
-    return await pool.outages.score(attempt, kind=items[0].kind, prompt=items[0].prompt, asks_reward=asks_reward)
+    verdicts = await pool.outages.score(attempt, kind=items[0].kind, prompt=items[0].prompt, asks_reward=asks_reward)
+    if comparing or not asks_reward:  # in a group, an error cannot be traced to one response
+        return verdicts
+    return [await _with_blame(pool, item, verdict) for item, verdict in zip(items, verdicts, strict=True)]
+
+
+async def _with_blame(pool: VerifierPool, item: VerifyItem, verdict: Verdict) -> Verdict:
+    """Return a failure in the place of an error that the response causes."""
+
+    async def verify(one: VerifyItem) -> Verdict:
+        return (await pool.verify([replace(one, control=True)]))[0]
+
+    scored = pool.scored_responses[item.kind]
+    if isinstance(verdict, VerdictScored):
+        scored.add(item, verdict)
+        return verdict
+    return await scored.blame(item, verdict, verify) if verdict.raised else verdict
 
 
 async def evaluate(

@@ -5,6 +5,8 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 
+from msgspec.structs import replace
+
 from gvm_stream.verify.reward.result import shortened
 from gvm_stream.verify.verdict import Verdict, VerdictScored, VerdictUnscorable
 
@@ -17,7 +19,7 @@ def weighted_sum(summands: Iterable[tuple[str, float, Verdict | None]]) -> Verdi
     details: dict[str, float] = {}
     for name, weight, verdict in summands:
         if isinstance(verdict, VerdictUnscorable):
-            return VerdictUnscorable(f"{name}: {verdict.reason}", verdict.cause, verdict.fault)
+            return replace(verdict, reason=f"{name}: {verdict.reason}")
         parts[name] = verdict.reward if verdict else math.nan
         if verdict:
             scored.append((name, weight, verdict))

@@ -1,0 +1,93 @@
+"""Ranks the training rows that a person should check: set aside, likely with a wrong gold answer, or merely hard.
+
+If a gold answer is wrong, the model gives the true one about as often as it succeeds on similar prompts, and it is
+rejected each time. If the row is hard, the model fails as on similar prompts, and seldom twice in the same way. The
+odds are the ratio of the probabilities of a row's rollouts under the two, times the odds before any rollout.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
+
+from gvm_stream.allocator.statistics.posterior import Posterior
+from gvm_stream.data.prompts import PromptSet
+from gvm_stream.wire.report import RowToCheck
+
+if TYPE_CHECKING:
+    from gvm_stream.broker.run_state import RunState
+
+PRIOR_ODDS = 1 / 30
+"""Odds of a wrong gold answer before any rollout."""
+LIKELY = 0.25
+"""Odds from which a gold answer is called likely wrong: a check is cheap."""
+REPEATS = Posterior.of(np.array([0.5]), np.array([1.5]))
+"""Distribution of the probability that a model repeats its wrong answer to a hard prompt."""
+STRENGTH = 2.0
+"""Greatest weight of the similar prompts, in rollouts. A single prompt may differ much from them."""
+MAX_ROLLOUTS = 64
+"""Number of rollouts beyond which a row is judged by its shares, so that no probability underflows."""
+REPORTED, SHOWN_CHARACTERS = 20, 200
+
+CAUSES = {"set_aside": "set aside", "wrong_gold": "gold likely wrong", "hard": "hard"}
+"""The causes in the order in which to check them, each with its words."""
+
+
+class Suspect(NamedTuple):
+    position: int
+    cause: str
+    why: str
+    odds: float = 0.0
+    """Odds that the gold answer is wrong."""
+
+
+def suspects(state: RunState) -> list[Suspect]:
+    """Return the rows that are quarantined or have only failed, in the order in which to check them."""
+    allocator, found = state.allocator, []
+    ids, quarantined = allocator.prompts.ids, allocator.prompts.quarantined
+    version = max(state.newest_version, 0)
+    a, b = allocator.estimates.prior_of(np.arange(len(ids)), version).matched()
+    for position, prompt in enumerate(ids):
+        successes, failures = allocator.evidence(prompt)
+        if reason := state.unscorable.set_aside.get(prompt):
+            found.append(Suspect(position, "set_aside", f"no response can be scored: {reason}"))
+        elif position in quarantined:
+            found.append(Suspect(position, "set_aside", "its rollouts fail, or its verdicts cannot be trusted"))
+        elif failures and not successes:
+            repeats = min(state.rejected.most_frequent(prompt)[1], failures)
+            found.append(unsolved(position, failures, repeats, float(a[position]), float(b[position])))
+    return sorted(found, key=lambda one: ([*CAUSES].index(one.cause), -one.odds))
+
+
+def rows_to_check(state: RunState, prompts: PromptSet) -> list[RowToCheck]:
+    """Return the first suspects, for the report."""
+    return [
+        RowToCheck(
+            id=(prompt := prompts.train[one.position]).id,
+            cause=one.cause,
+            why=one.why,
+            prompt=prompt.text[:SHOWN_CHARACTERS],
+            answer=prompt.answer[:SHOWN_CHARACTERS],
+            rejected_answer=state.rejected.most_frequent(prompt.id)[0],
+        )
+        for one in suspects(state)[:REPORTED]
+    ]
+
+
+def unsolved(position: int, failures: int, repeats: int, a: float, b: float) -> Suspect:
+    """Judge a row whose most frequent answer was rejected `repeats` times, under the prior Beta(a, b)."""
+    odds, similar = _odds(failures, repeats, a, b), f"similar prompts succeed in {a / (a + b):.0%}"
+    if odds >= LIKELY and repeats > 1:
+        why = f"the same answer was rejected in {repeats} of {failures} rollouts, and {similar}"
+        return Suspect(position, "wrong_gold", why, odds)
+    return Suspect(position, "hard", f"no success in {failures} rollout{'s' * (failures > 1)}, and {similar}", odds)
+
+
+def _odds(failures: int, repeats: int, a: float, b: float) -> float:
+    scale, weight = min(1.0, MAX_ROLLOUTS / failures), min(1.0, STRENGTH / (a + b))
+    failures, repeats = round(scale * failures), max(round(scale * repeats), 1)
+    similar = Posterior.of(np.array([weight * a]), np.array([weight * b]))
+    if_wrong = similar.moment(repeats, failures - repeats)
+    if_hard = similar.moment(0, failures) * REPEATS.moment(repeats - 1, failures - repeats)
+    return PRIOR_ODDS * float(if_wrong[0] / if_hard[0])

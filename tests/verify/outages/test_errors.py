@@ -1,0 +1,34 @@
+"""Errors of a reward function behind a real pool: those of a response are failures, and all others are not."""
+
+import pytest
+
+from gvm_stream.config import VerifierSection
+from gvm_stream.verify.outages.scoring import score
+from gvm_stream.verify.pool import VerifierPool
+from gvm_stream.verify.verdict import VerdictScored, VerdictUnscorable, VerifyItem
+
+REWARD = """
+def reward(response, answer):
+    if response == "slow":
+        raise TimeoutError("no reply")
+    if response == "refused":
+        raise ConnectionResetError("no reply")
+    return None if response == "unsure" else 2.0 * (int(response) == int(answer)) - 1
+"""
+
+
+@pytest.mark.parametrize("outage_s", [0.0, 60.0])
+async def test_only_an_error_that_the_response_causes_is_a_failure(tmp_path, outage_s):
+    (tmp_path / "own.py").write_text(REWARD)
+    settings = VerifierSection(kind="python", function=f"{tmp_path}/own.py:reward", workers=1, outage_s=outage_s)
+    async with VerifierPool(settings) as pool:
+
+        async def verdict(response, answer="7"):
+            return (await score(pool, [VerifyItem(answer=answer, response=response)]))[0]
+
+        assert [(await verdict(response)).reward for response in ("7", "8")] == [1, -1]
+        failure = await verdict("seven")
+        others = [await verdict("7", "n/a"), *[await verdict(response) for response in ("slow", "refused", "unsure")]]
+    assert isinstance(failure, VerdictScored)
+    assert (failure.accepted, failure.reward, "invalid literal" in failure.error) == (False, -1, True)
+    assert [type(other) for other in others] == [VerdictUnscorable] * 4
