@@ -203,7 +203,8 @@ def update(model: Any, origin: Origin, checkpoint: Path, computed_in: str = "flo
         base = _base(model)
         trained = type(base).from_pretrained(checkpoint, dtype=torch.float32, use_kernels=False).state_dict()  # mapped
         for key, own in base.state_dict().items():
-            own.copy_(as_evaluated(trained.pop(key), own.cpu(), own.dtype, getattr(torch, computed_in)))
+            master = trained.pop(key)
+            own.copy_(as_evaluated(master, rounded(master, getattr(torch, computed_in)), own.cpu(), own.dtype))
     elif getattr(model, "peft_config", None):
         from peft import load_peft_weights, set_peft_model_state_dict
 

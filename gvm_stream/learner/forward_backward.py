@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass
 from functools import reduce
 from typing import TypeVar
@@ -19,6 +19,7 @@ from transformers import PreTrainedModel
 from gvm_stream.allocator.arrays import Floats
 from gvm_stream.errors import TrainingError
 from gvm_stream.estimators.losses import MAX_LOG_RATIO, Responses, kl_terms
+from gvm_stream.learner.as_published import as_published, keep_as_published
 from gvm_stream.learner.batch_plan import BatchPlan
 from gvm_stream.learner.gradient_noise import PartObserver
 from gvm_stream.learner.lora import has_adapter, without_adapter
@@ -94,6 +95,7 @@ class ForwardBackward:
         if config.learner.kl_coefficient:
             new_adapter = has_adapter(model) and not is_adapter(config.model.source)
             start = model if new_adapter else load_and_shard(config.model.source, config, ranks, frozen=True)
+            keep_as_published(start, config.model.dtype)
             self.reference = start
             self._models.append(start)
         for method in methods.learner:
@@ -116,6 +118,11 @@ class ForwardBackward:
 
     def gather(self, values: Mapping[SampleKey, T]) -> dict[SampleKey, T]:
         return {key: value for part in self._ranks.gather(values) for key, value in part.items()}
+
+    def as_published(self) -> AbstractContextManager[None]:
+        """Return the context for `prepare`, `accumulate` and `add_score`, in which they have the engines' weights. It
+        belongs outside `MemoryGuard.run`: leaving it takes a little memory, which a failed pass still holds."""
+        return as_published(self.model, self._config.model.dtype)
 
     def prepare(self, steps: Sequence[Sequence[Part]], on_progress: Callable[[], None]) -> list[PackedStep]:
         """Pack the steps of a batch, each given as its parts, before the first of them changes the model.
@@ -195,10 +202,11 @@ class ForwardBackward:
         if not sampled:
             return 0.0
         step = self.pack_rows(sampled)
-        for batch in step.micro_batches:
-            with torch.no_grad(), self._autocast():
-                logprobs = response_logprobs(self.model, batch, self._config.sampling.temperature)
-            distance += 0.0 if batch is step.idle else float((logprobs - batch.logprobs)[batch.mask].abs().sum())
+        with self.as_published():
+            for batch in step.micro_batches:
+                with torch.no_grad(), self._autocast():
+                    logprobs = response_logprobs(self.model, batch, self._config.sampling.temperature)
+                distance += 0.0 if batch is step.idle else float((logprobs - batch.logprobs)[batch.mask].abs().sum())
         if isinstance(self.model, FSDPModule):
             self.model.reshard()
         return sum(self._ranks.gather(distance)) / sum(row.num_loss_tokens for row in sampled)

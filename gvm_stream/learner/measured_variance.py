@@ -95,7 +95,8 @@ class VarianceMeasurement:
             return None
         drawn, measured = time.monotonic(), (np.zeros((0, 2)), np.zeros((0, 0)))
         if chosen := [groups[index] for index in draw.drawn]:
-            measured = self._guard.run(lambda: self._variances(chosen, step, on_progress))
+            with self._passes.as_published():
+                measured = self._guard.run(lambda: self._variances(chosen, step, on_progress))
         found, ended = draw.estimate(*measured), time.monotonic()
         self._budget.spend(ended - started, ended - drawn, costs[draw.drawn].sum())
         return found if math.isfinite(found.sampling + found.uniform + found.between_prompts) else None

@@ -22,6 +22,7 @@ from transformers import PreTrainedModel
 
 from gvm_stream.config import Config
 from gvm_stream.errors import WeightsError
+from gvm_stream.learner.as_published import as_published
 from gvm_stream.learner.canary_text import canary_text
 from gvm_stream.learner.distributed import SharedFeed, weights_of
 from gvm_stream.learner.lora import adapter_file, adapter_weights, has_adapter, in_place_of
@@ -215,7 +216,9 @@ def canary_of(
     (`distributed.weights_of`), or None if the model has them in that type itself. Unless `merged`, its adapter
     is computed beside the frozen weights. Its tokens begin with `text`. All ranks must take part."""
     tokens = _tokens(model, text)
-    logprobs = canary_logprobs(partial(_forward, model, weights, merged), tokens.to(compute_device(model))).cpu()
+    cast = isinstance(model, FSDPModule) and any(one.dtype == torch.bfloat16 for one in (weights or {}).values())
+    with as_published(model, "bfloat16") if cast else nullcontext():
+        logprobs = canary_logprobs(partial(_forward, model, weights, merged), tokens.to(compute_device(model))).cpu()
     return Canary(tokens=tokens.numpy().astype("<i4").tobytes(), logprobs=logprobs.numpy().tobytes(), rounding=rounding)
 
 
@@ -246,7 +249,7 @@ def _tokens(model: PreTrainedModel, text: Sequence[int]) -> Tensor:
 
 def _forward(model: PreTrainedModel, weights: dict[str, Tensor] | None, merged: bool, **inputs: Any) -> object:  # noqa: ANN401
     """Compute as an engine does. A sharded model takes its own weights in the type of its mixed precision, which gives
-    the same result."""
+    the same result within `as_published`."""
     inputs |= layout_argument(model, inputs["input_ids"])
     with torch.compiler.set_stance("force_eager"):  # other weights would be compiled again
         if weights is not None and not isinstance(model, FSDPModule):

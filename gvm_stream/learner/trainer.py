@@ -81,10 +81,10 @@ class _Done(NamedTuple):
 class Trainer:
     """Trains `model` and owns its optimiser. It is not thread-safe, and everything happens on the device of the model.
 
-    With `model.dtype = "bfloat16"` and a model loaded in float32, passes run under bfloat16 autocast, and the float32
-    weights are the master weights. With several ranks, each calls the same methods with the same groups, and `model`
-    must be sharded before. If there is a KL penalty, the reference model is loaded as well. Raise ConfigError for an
-    unknown or invalid advantage, loss or optimiser.
+    With `model.dtype = "bfloat16"` and a model loaded in float32, passes run under bfloat16 autocast with the weights
+    that are published, and the float32 weights are the master weights. With several ranks, each calls the same methods
+    with the same groups, and `model` must be sharded before. If there is a KL penalty, the reference model is loaded as
+    well. Raise ConfigError for an unknown or invalid advantage, loss or optimiser.
     """
 
     def __init__(
@@ -145,7 +145,8 @@ class Trainer:
         variance = self._variance.measure(decoded, step, on_progress) if plan.rows else None
         variance_seconds = time.monotonic() - planned
         done: list[_Done] = []
-        packed = self._guard.run(lambda: self._gradient.prepare(parts, on_progress))
+        with self._gradient.as_published() if self._methods.learner else nullcontext():  # only methods make passes
+            packed = self._guard.run(lambda: self._gradient.prepare(parts, on_progress))
         self._control.begin_batch(step, batches, decoded, updates)
         for mini_batch, prepared in zip(dealt, packed, strict=True):
             if done and done[0].skipped and done[0].skipped.cause == "mismatch":
@@ -298,7 +299,8 @@ class Trainer:
 
         norm, clipped_norm, lr, started = 0.0, 0.0, 0.0, time.monotonic()
         try:
-            packed, noise, chosen, metrics = self._guard.run(gradient)
+            with self._gradient.as_published():
+                packed, noise, chosen, metrics = self._guard.run(gradient)
             pass_seconds = time.monotonic() - started
             chosen.finish()
             rows, trained = [row for part in parts for row in part.rows], self.trained_steps > 0

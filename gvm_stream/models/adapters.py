@@ -170,17 +170,16 @@ def whole(tensor: Tensor) -> Tensor:
 def iter_weights(
     model: PreTrainedModel, dtype: torch.dtype | None = None, *, reproducible: bool = False
 ) -> Iterator[tuple[str, Tensor]]:
-    """Yield the weights by their Hugging Face names, tied ones once, in `dtype` if it is given. An adapter is merged
-    one tensor at a time. With `reproducible`, its factors are multiplied in float64, so that the rounded result does
-    not depend on a device's order of summation. All ranks must call this."""
+    """Yield the weights by their Hugging Face names, tied ones once, rounded stochastically to `dtype` if it is given.
+    An adapter is merged one tensor at a time. With `reproducible`, its factors are multiplied in float64, so that the
+    rounded result does not depend on a device's order of summation. All ranks must call this."""
     precision = torch.float64 if reproducible else torch.float32
     layers = {id(getattr(*_place(layer))): layer for layer in lora_layers(model)}
     for name, tensor in _base_weights(model):
-        kind = dtype if tensor.is_floating_point() else None
         if id(tensor) in layers:
-            yield name, _merged(layers[id(tensor)], kind or torch.float32, precision)
+            yield name, _merged(layers[id(tensor)], dtype or torch.float32, precision)
         else:
-            yield name, tensor.detach().to(kind or tensor.dtype)
+            yield name, rounded(tensor.detach(), dtype or tensor.dtype)
 
 
 def weight_shapes(model: PreTrainedModel, dtype: torch.dtype | None) -> dict[str, Tensor]:

@@ -9,23 +9,36 @@ has hardly moved is the same in consecutive versions, which keeps their deltas s
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from functools import lru_cache
 
 import numpy as np
 import torch
 from torch import Tensor
+from torch.distributed.tensor import DTensor
 
 DROPPED_BITS = {torch.bfloat16: 16, torch.float16: 13}
 """Number of mantissa bits that float32 has beyond each type."""
 BLOCK = 1 << 20
 """Number of weights that are processed at a time."""
+_LARGEST_NAN = 0x7FFF0000
+"""Random bits would carry into the sign of a larger NaN, such as that of CUDA, and make it 0."""
 
 
 def rounded(weight: Tensor, dtype: torch.dtype, row: int = 0, column: int = 0) -> Tensor:
-    """Return `weight` in `dtype`, rounded stochastically. For a block of a matrix, give its first row and column."""
+    """Return `weight` in `dtype`, rounded stochastically; integers stay as they are. A sharded weight gets the values
+    that the whole one would. For a block of a matrix, give its first row and column."""
+    if not weight.is_floating_point():
+        return weight
     if dtype not in DROPPED_BITS or weight.dtype == dtype or not weight.numel():
         return weight.to(dtype)
+    if isinstance(weight, DTensor):
+        part, first = own_slice(weight)
+        layout = weight.device_mesh, weight.placements
+        return DTensor.from_local(
+            rounded_slice(part, dtype, first), *layout, shape=weight.shape, stride=weight.stride()
+        )
     matrix, spacing = weight.detach().reshape(-1, *weight.shape[-1:] or [1]), 1 << DROPPED_BITS[dtype]
     # The exclusive or of a number for the row and one for the column is uniform, and independent for any two weights.
     of_rows, of_columns = (
@@ -35,23 +48,36 @@ def rounded(weight: Tensor, dtype: torch.dtype, row: int = 0, column: int = 0) -
     result, height = torch.empty_like(matrix, dtype=dtype), max(1, BLOCK // len(of_columns))
     for first in range(0, len(matrix), height):
         rows = slice(first, first + height)
-        bits = (of_rows[rows, None] ^ of_columns).add_(matrix[rows].float().view(torch.int32))
+        bits = matrix[rows].float().view(torch.int32).clamp(max=_LARGEST_NAN).add_(of_rows[rows, None] ^ of_columns)
         result[rows] = bits.bitwise_and_(-spacing).view(torch.float32)
     return result.reshape(weight.shape)
 
 
-def as_evaluated(weight: Tensor, start: Tensor | None, dtype: torch.dtype, computed_in: torch.dtype) -> Tensor:
-    """Return a master weight in `dtype`, with the value that the run has evaluated. `start` is its value before
-    training, if that is known.
+def rounded_slice(part: Tensor, dtype: torch.dtype, first: int) -> Tensor:
+    """Return `rounded(weight, dtype)[first : first + len(part)]`, given that `part` of the weight alone."""
+    if part.dim() < 2:
+        return rounded(part, dtype, column=first)
+    return rounded(part, dtype, row=first * math.prod(part.shape[1:-1]))
 
-    A run in bfloat16 trains, samples and evaluates the nearest numbers to its master weights, so these are its model.
-    """
-    if not weight.is_floating_point() or (start is not None and torch.equal(weight, start)):
+
+def own_slice(weight: Tensor) -> tuple[Tensor, int]:
+    """Return this rank's part of a weight, which shares its memory, and the index at which that part begins."""
+    if not isinstance(weight, DTensor):
+        return weight.detach(), 0
+    mesh = weight.device_mesh
+    return weight.detach().to_local(), mesh.get_local_rank() * math.ceil(len(weight) / mesh.size())  # type: ignore[attr-defined]
+
+
+def as_evaluated(weight: Tensor, evaluated: Tensor, start: Tensor | None, dtype: torch.dtype) -> Tensor:
+    """Return a master weight in `dtype`, with the value that the run has `evaluated`: that of `rounded` in the run's
+    type. `start` is its value before training, if that is known."""
+    if evaluated.dtype == dtype:
+        return evaluated
+    if start is not None and torch.equal(weight, start):
         return weight.to(dtype)
-    weight = weight.to(computed_in)
     if start is not None and not torch.equal(start.to(dtype), start):
-        return weight.to(dtype)  # unbiased here, too, and with half the variance
-    return rounded(weight, dtype)
+        return evaluated.to(dtype)  # unbiased here, too, and with half the variance
+    return rounded(evaluated, dtype)
 
 
 @dataclass
@@ -62,10 +88,12 @@ class KeptUpdate:
     product: float = 0.0
     product_in_bfloat16: float = 0.0
 
-    def add(self, start: Tensor, trained: Tensor, saved: Tensor) -> None:
-        blocks = (torch.split(tensor.detach().flatten(), BLOCK) for tensor in (start, trained, saved))
-        for before, after, copy in zip(*blocks, strict=True):
-            update, before = (after.float() - before).nan_to_num(0.0), before.to(copy.dtype)
+    def add(self, start: Tensor, trained: Tensor, saved: Tensor, computed_in: torch.dtype = torch.float32) -> None:
+        """The change of `saved` counts from the first weights of a run that `computed_in` this type."""
+        tensors = start, rounded(start, computed_in), trained, saved
+        blocks = (torch.split(tensor.detach().flatten(), BLOCK) for tensor in tensors)
+        for exact, before, after, copy in zip(*blocks, strict=True):
+            update, before = (after.float() - exact).nan_to_num(0.0), before.to(copy.dtype)
             self.squared_norm += float(update @ update)
             self.product += float(update @ (copy.float() - before).nan_to_num(0.0))
             self.product_in_bfloat16 += float(update @ (copy.bfloat16().float() - before.bfloat16()).nan_to_num(0.0))

@@ -55,6 +55,15 @@ def learner_folder(run: Path, config: Config) -> Path:
     return run
 
 
+def has_master_weights(config: Config, source: str) -> bool:
+    """Return whether a model's weights are in float32 and rounded by the learner, as those of its checkpoints are.
+    The base of an adapter is not: it is loaded in `model.dtype`."""
+    from gvm_stream.weights.original import OriginalWeights
+
+    frozen = config.learner.lora_rank and source == config.model.source
+    return not frozen and OriginalWeights(source).dtype == "float32"
+
+
 def write_model(config: Config, source: str, folder: Path, dtype: str) -> None:
     """Write a model, or an adapter merged into its base, with the tensor names that the learner publishes."""
     from gvm_stream.models.description import CONFIG, description, original_files, with_dtype, write_description
@@ -67,7 +76,8 @@ def write_model(config: Config, source: str, folder: Path, dtype: str) -> None:
         if Path(base).name != Path(read_settings(source, ADAPTER).get("base_model_name_or_path") or "").name:
             raise
         sys.stderr.write(f"warning: {error}; {base!r} is taken for it\n")
-    weights = _published(_merged(source, base, dtype, config.model.quantization), dtype)
+    loaded_as = "float32" if has_master_weights(config, source) else dtype
+    weights = _published(_merged(source, base, loaded_as, config.model.quantization), dtype)
     files = {CONFIG: original_files(base)[CONFIG]} | description(source, config.data.chat_template)
     write_description(with_dtype(files, dtype), folder)
     _save(weights, folder)
@@ -151,7 +161,7 @@ def _export_model(config: Config, run: Path, source: Path, folder: Path, wanted:
 
     from gvm_stream.models.description import CONFIG, model_settings, original_files, with_dtype, write_description
     from gvm_stream.models.files import base_of, is_adapter, text_settings
-    from gvm_stream.models.rounding import KeptUpdate, as_evaluated
+    from gvm_stream.models.rounding import KeptUpdate, as_evaluated, rounded
     from gvm_stream.weights.original import OriginalWeights
 
     adapter = is_adapter(str(source))
@@ -175,7 +185,8 @@ def _export_model(config: Config, run: Path, source: Path, folder: Path, wanted:
             "the export has the tensors that transformers loads, under its names\n"
         )
     for weight in () if weights else model.parameters():
-        weight.data = as_evaluated(weight.data, None, getattr(torch, dtype), getattr(torch, computed_in))
+        evaluated = rounded(weight.data, getattr(torch, computed_in))
+        weight.data = as_evaluated(weight.data, evaluated, None, getattr(torch, dtype))
     write_description(files, folder)
     _save(weights or _published(model, dtype), folder)
     if not kept.squared_norm:
@@ -187,10 +198,9 @@ def _export_model(config: Config, run: Path, source: Path, folder: Path, wanted:
 
 def _lost_update(kept: KeptUpdate, dtype: str, computed_in: str) -> str:
     """Return what an export loses of the update and what to do about it, or an empty string if that is little."""
-    if computed_in == "bfloat16" and dtype != "float16":  # in bfloat16, it has the weights that were evaluated
-        return ""
     if kept.share < MIN_KEPT:
-        return f"rounding to {dtype} keeps only {kept.share:.0%} of the update; the dtype float32 keeps all"
+        low, exact = (dtype, "the dtype float32") if computed_in == "float32" else (computed_in, "the checkpoint")
+        return f"rounding to {low} keeps only {kept.share:.0%} of the update; {exact} keeps all"
     if kept.share_in_bfloat16 < MIN_KEPT:
         return (
             f"loading this export in bfloat16 rounds {1 - kept.share_in_bfloat16:.0%} of the update away; serve it in "

@@ -18,7 +18,7 @@ from transformers import PreTrainedModel
 
 from gvm_stream.models.files import read_settings, small_files
 from gvm_stream.models.loading import load_base, skeleton
-from gvm_stream.models.rounding import KeptUpdate, as_evaluated
+from gvm_stream.models.rounding import KeptUpdate, as_evaluated, rounded
 from gvm_stream.weights.causal_lm import checkpoint_names
 
 _DTYPES = {"F32": "float32", "F16": "float16", "BF16": "bfloat16"}
@@ -60,9 +60,12 @@ class OriginalWeights:
         type in which they were evaluated, and `kept` measures what the result has of their update."""
         if not self._headers:
             return {}
-        trained = self._placed(model, skeleton(model.config))
-        # A loaded model knows which renamings its files needed.
-        trained = trained or self._placed(model, load_base(self._source, "auto")[0])
+        masters, naming = model.state_dict(keep_vars=True), skeleton(model.config)
+        if not (trained := self._placed(masters, naming)):
+            naming = load_base(self._source, "auto")[0]  # a loaded model knows which renamings its files needed
+            trained = self._placed(masters, naming)
+        # Rounding depends on a weight's position in the model, whose tensors the files may hold split or transposed.
+        low = {} if computed_in == "float32" else self._placed(_rounded_once(masters, computed_in), naming)
         tensors, uses = {}, Counter(map(id, trained.values()))
         for name, header in self._headers.items() if trained else ():
             with safe_open(header.file, framework="pt") as file:
@@ -72,19 +75,24 @@ class OriginalWeights:
             if value.itemsize < stored.itemsize and torch.equal(value, stored.to(value.dtype)):
                 value = stored  # a frozen tensor that was rounded by loading
             kind = getattr(torch, dtype) if dtype and stored.is_floating_point() else stored.dtype
-            tensors[name] = (
-                as_evaluated(value, stored, kind, getattr(torch, computed_in)).to(kind, copy=tied).contiguous()
-            )
+            tensors[name] = as_evaluated(value, low.pop(name, value), stored, kind).to(kind, copy=tied).contiguous()
             if kept and stored.is_floating_point():
-                kept.add(stored, value, tensors[name])
+                kept.add(stored, value, tensors[name], getattr(torch, computed_in))
         return tensors
 
-    def _placed(self, model: PreTrainedModel, naming: PreTrainedModel) -> dict[str, Tensor]:
-        """Return the weights of `model` by the original's names, reverting the renamings of `naming`; empty if one has
+    def _placed(self, state: dict[str, Tensor], naming: PreTrainedModel) -> dict[str, Tensor]:
+        """Return the weights of a model by the original's names, reverting the renamings of `naming`; empty if one has
         no place. Of tied weights, one name is enough."""
-        weights, placed = checkpoint_names(naming, model.state_dict(keep_vars=True)), {}
+        weights, placed = checkpoint_names(naming, state), {}
         for name, weight in weights.items():
-            stored = name if name in self._headers else name.removeprefix(f"{model.base_model_prefix}.")  # as in GPT-2
+            stored = name if name in self._headers else name.removeprefix(f"{naming.base_model_prefix}.")  # as in GPT-2
             if stored in self._headers and self._headers[stored].shape == weight.shape:
                 placed[stored] = weight
         return placed if {*map(id, placed.values())} == {*map(id, weights.values())} else {}
+
+
+def _rounded_once(weights: dict[str, Tensor], dtype: str) -> dict[str, Tensor]:
+    """Return the weights in `dtype`. Tied ones are still one tensor."""
+    distinct = {id(weight): weight for weight in weights.values()}
+    copies = {key: rounded(weight.detach(), getattr(torch, dtype)) for key, weight in distinct.items()}
+    return {name: copies[id(weight)] for name, weight in weights.items()}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import mmap
 import re
 from collections.abc import Iterable, Iterator, Mapping
@@ -18,6 +17,7 @@ from torch.distributed.tensor import DTensor, Shard
 from transformers import PreTrainedModel
 
 from gvm_stream.models.adapters import iter_weights, weight_shapes, whole
+from gvm_stream.models.rounding import own_slice
 from gvm_stream.weights.causal_lm import checkpoint_names
 
 PIECE_BYTES = 16 << 20
@@ -89,9 +89,8 @@ class TensorStream(NamedTuple):
         for name, tensor in self._checked():
             start = starts.pop(name)
             if isinstance(tensor, DTensor) and tensor.placements == (Shard(0),):
-                mesh = tensor.device_mesh
-                rows_before = mesh.get_local_rank() * math.ceil(len(tensor) / mesh.size())
-                _put(memory, start + rows_before * self.shapes[name][:1].nbytes, tensor.to_local())
+                part, rows_before = own_slice(tensor)
+                _put(memory, start + rows_before * self.shapes[name][:1].nbytes, part)
             else:
                 gathered = whole(tensor)
                 if first:
