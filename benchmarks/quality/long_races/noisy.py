@@ -35,6 +35,13 @@ def warm_up(source: str, rows: list[Row]) -> tuple[torch.nn.Module, PreTrainedTo
     return model, tokenizer
 
 
+def warm_up_in_bfloat16(source: str, rows: list[Row]) -> tuple[torch.nn.Module, PreTrainedTokenizerFast]:
+    """Return the model of `warm_up` in bfloat16, as models are published. Only from such a start does rounding to the
+    nearest number take every small change back."""
+    model, tokenizer = warm_up(source, rows)
+    return model.bfloat16(), tokenizer
+
+
 def with_dead_prompts(rows: list[Row]) -> list[Row]:
     """Return a pool in which some prompts have no hard step, and others a gold answer that no response gives."""
     solved, hopeless = round(SOLVED * POOL), round(HOPELESS * POOL)

@@ -14,7 +14,7 @@ from benchmarks.common import tasks as real
 from benchmarks.common.sources import Row
 from benchmarks.quality.long_races import instructions
 from benchmarks.quality.long_races.noisy import warm_up as with_words
-from benchmarks.quality.long_races.noisy import with_dead_prompts
+from benchmarks.quality.long_races.noisy import warm_up_in_bfloat16, with_dead_prompts
 from benchmarks.quality.long_races.rewards import same_result, same_text
 from benchmarks.quality.long_races.skills import WARM_UP_STEPS, warm_up_rows
 from benchmarks.quality.long_races.supervised import cut_and_warmed_up
@@ -89,6 +89,11 @@ def noisy(folder: Path) -> Splits:
     return arithmetic(folder)
 
 
+def noisy_bfloat16(folder: Path) -> Splits:
+    """Return the chains of `noisy`. A warmed-up model is kept under the name of this function."""
+    return noisy(folder)
+
+
 def constraints(folder: Path) -> Splits:
     """Return the prompts of `instructions`. Each split has its own topics."""
     return Splits(instructions.training_rows(), instructions.tuning_rows(), instructions.proof_rows(), [])
@@ -117,6 +122,7 @@ TASKS = {
     "arithmetic": Task(arithmetic, same_result, 80, ARITHMETIC_MODEL),
     "noisy": NOISY,
     "noisy_dead": NOISY._replace(pool=with_dead_prompts),
+    "noisy_bfloat16": NOISY._replace(read=noisy_bfloat16, warm_up=warm_up_in_bfloat16),
     "skills": Task(skills, instructions.follows, 32, warm_up=SKILLS_WARM_UP, sampled_prompts=120),
     "instructions": Task(constraints, instructions.follows, 48, real.MODEL, sampled_prompts=24),
     "slots": Task(slots, SLOTS.reward, SLOTS.max_tokens, real.MODEL, sampled_prompts=64),
