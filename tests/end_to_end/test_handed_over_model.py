@@ -1,5 +1,6 @@
 """The model that is handed over is the one that was evaluated, by every way out and in every type."""
 
+from copy import deepcopy
 from itertools import product
 from pathlib import Path
 
@@ -12,9 +13,11 @@ from transformers import AutoConfig, AutoModelForCausalLM
 from gvm_stream import TrainResult
 from gvm_stream.api.model_objects import Origin, update
 from gvm_stream.cli import main
+from gvm_stream.commands.eval_weights import as_whole_model
 from gvm_stream.config.file import load_config, written
 from gvm_stream.errors import ConfigError
 from gvm_stream.learner.best import BestModel
+from gvm_stream.learner.distributed import weights_of
 from gvm_stream.learner.model import load_and_shard
 from gvm_stream.learner.ranks import Ranks
 from gvm_stream.models.description import description, write_description
@@ -27,9 +30,10 @@ pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
 
 FAMILIES = effort(["Qwen2"], ["Qwen2", "Phi-3", "Qwen3-MoE"])
 ROWS = [Row(f, dtype, weights=w) for f, dtype, w in product(FAMILIES, ("float32", "bfloat16"), ("full", "lora"))]
+ROWS += effort([Row("Qwen3-MoE", "bfloat16")], [])  # its files hold the experts in another form than the model
 WAYS = [
     *product(("save_model", "export", "best", "object"), ("bfloat16", "float16", "float32")),
-    *((way, None) for way in ("save_model", "best", "engine", "next run")),
+    *((way, None) for way in ("save_model", "best", "engine", "eval", "next run")),
 ]
 
 
@@ -52,8 +56,8 @@ class Run:
         self.engine = type(load(self.base)).from_pretrained(
             None, config=AutoConfig.from_pretrained(self.base), state_dict=published, dtype=row.dtype
         )
-        self.policy = self.read(self.last, "float32" if row.weights == "lora" else row.dtype)
-        """The model whose gradient the learner has computed."""
+        self.policy = self.read(self.last, "float32")
+        """The model with the whole update."""
 
     def read(self, folder, dtype="auto"):
         if (folder / "adapter_config.json").exists():
@@ -81,9 +85,12 @@ def handed_over(run, way, dtype, out):
             return run.read(run.best, run.row.dtype)
         case "next run", _:
             keys = {"model.path": str(run.last), "learner.lora_rank": 0}
-            return load_and_shard(str(run.last), load_config(run.folder, keys), Ranks()).to(
-                getattr(torch, run.row.dtype)
-            )
+            model = load_and_shard(str(run.last), load_config(run.folder, keys), Ranks())
+            model.load_state_dict(weights_of(model, run.row.dtype), strict=False)
+            return model
+        case "eval", _:
+            with as_whole_model(run.config, run.last) as whole:
+                return deepcopy(load(whole.model.path, run.row.dtype))  # its files go
         case "save_model", _:
             return run.read(run.result.save_model(out, *[dtype] * bool(dtype)))
         case "object", _:
@@ -105,9 +112,11 @@ def test_every_way_out_keeps_the_update_or_says_that_bfloat16_would_lose_it(runs
         said = capsys.readouterr()
         assert "% of the update" in said.out
         assert (run.kept(model.bfloat16()) < 0.8) == ("loading this export in bfloat16" in said.err)
-        if dtype == row.dtype == "bfloat16":
-            pairs = zip(model.parameters(), run.engine.parameters(), strict=True)
-            assert max((own != evaluated).float().mean() for own, evaluated in pairs) < 1e-3
+    as_engine = dtype != "float16" if row.weights == "full" else dtype == row.dtype and way != "object"
+    if row.dtype == "bfloat16" and as_engine:
+        pairs = zip(model.parameters(), run.engine.parameters(), strict=True)
+        most = max((own != evaluated).float().mean() for own, evaluated in pairs)
+        assert most <= (1e-3 if row.weights == "lora" else 0)
 
 
 @pytest.mark.parametrize(("old", "new"), [*product(ROWS[:2], repeat=2)], ids=str)

@@ -201,6 +201,13 @@ def published_in_place(ranks: Ranks) -> dict[str, tuple[bool, int]]:
     return found
 
 
+def rounded_weights(ranks: Ranks) -> dict[str, torch.Tensor]:
+    model = make_model("experts")
+    for shape in ((1, 30), (5, 30), (33,)):  # the second rank has no rows, or fewer
+        model.register_parameter(f"odd{shape[0]}", torch.nn.Parameter(torch.randn(shape)))
+    return gather_weights(weights_of(shard(model, ranks, "cpu", "bfloat16"), "bfloat16"), ranks)
+
+
 def as_a_rank(task: str, folder: Path) -> None:
     torch.set_num_threads(1)
     signal.signal(signal.SIGTERM, signal.SIG_IGN)  # torchrun sends it as soon as one rank has failed
@@ -227,6 +234,7 @@ def as_a_rank(task: str, folder: Path) -> None:
         variances = [measured_pairs(ranks, *how) for how in MEASURED]
         torch.save(variances, folder / f"variances-{ranks.rank}.pt")
         torch.save(published_in_place(ranks), folder / f"in-place-{ranks.rank}.pt")
+        torch.save(rounded_weights(ranks), folder / f"rounded-{ranks.rank}.pt")
         for estimator in ESTIMATORS:
             weights = steps_with_reference(ranks, folder / "start", estimator)
             if ranks.first:
@@ -254,6 +262,10 @@ def test_two_ranks_write_the_bytes_of_safetensors_to_shared_memory_without_gathe
     found = torch.load(two_ranks / "in-place-0.pt")
     assert found["qwen2"] == (True, 0)
     assert found["experts"][0]
+
+
+def test_two_ranks_round_their_weights_as_one_does(two_ranks: Path) -> None:
+    torch.testing.assert_close(torch.load(two_ranks / "rounded-0.pt"), rounded_weights(Ranks()), rtol=0, atol=0)
 
 
 def test_two_ranks_measure_the_learning_rate_of_one(two_ranks: Path) -> None:

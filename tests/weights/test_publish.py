@@ -14,6 +14,7 @@ from transformers import LlamaConfig, LlamaForCausalLM
 from gvm_stream.errors import WeightsError
 from gvm_stream.learner.distributed import gather_weights, weights_of
 from gvm_stream.learner.ranks import Ranks
+from gvm_stream.models.rounding import rounded
 from gvm_stream.weights.files import verify_weights
 from gvm_stream.weights.publish import publish as write
 from gvm_stream.weights.publish import published_versions
@@ -78,7 +79,7 @@ def test_tied_weights_are_written_once(tmp_path: Path) -> None:
 def test_weights_can_be_published_in_a_smaller_type(tmp_path: Path) -> None:
     model = make_model()
     loaded = load_file(publish(model, tmp_path, 0, "", keep=1, dtype="bfloat16").path)
-    assert torch.equal(loaded["lm_head.weight"], model.lm_head.weight.to(torch.bfloat16))
+    assert torch.equal(loaded["lm_head.weight"], rounded(model.lm_head.weight, torch.bfloat16))
     assert model.lm_head.weight.dtype == torch.float32
 
 

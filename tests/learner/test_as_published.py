@@ -1,0 +1,45 @@
+"""The learner's passes in bfloat16 have the weights that engines get."""
+
+from contextlib import suppress
+
+import torch
+from msgspec.structs import replace
+
+from gvm_stream.config import LearnerSection
+from gvm_stream.learner.as_published import as_published
+from gvm_stream.learner.distributed import weights_of
+from gvm_stream.learner.trainer import Trainer
+from tests.support.training import first_gradient, good_and_bad, make_config, make_model, train
+
+
+def test_casts_give_the_published_weights_and_the_masters_come_back_even_after_an_error(monkeypatch):
+    monkeypatch.setattr("gvm_stream.learner.as_published.BLOCK", 50)
+    model = make_model()
+    for name, odd in {"scalar": torch.tensor(0.3), "zeros": torch.zeros(5), "turned": torch.randn(7, 3, 9).mT}.items():
+        model.register_parameter(name, torch.nn.Parameter(odd))
+    masters, published = {name: one.clone() for name, one in weights_of(model).items()}, weights_of(model, "bfloat16")
+    assert not torch.equal(published["turned"], masters["turned"].bfloat16())
+    with suppress(torch.OutOfMemoryError), as_published(model, "bfloat16"):
+        assert all(torch.equal(one.bfloat16(), published[name]) for name, one in model.named_parameters())
+        raise torch.OutOfMemoryError
+    assert all(torch.equal(one, masters[name]) for name, one in model.named_parameters())
+
+
+def test_the_gradient_is_that_of_the_published_weights():
+    def gradient(values):
+        model = make_model()
+        groups = good_and_bad(model)
+        matrices = {name: one for name, one in values(model).items() if "proj" in name or "lm_head" in name}
+        model.bfloat16().float().load_state_dict(matrices, strict=False)  # autocast leaves the other weights in float32
+        train(trainer := Trainer(make_config(LearnerSection(lr=1e-6), dtype="bfloat16"), model), groups)
+        return first_gradient(trainer)
+
+    of_masters = gradient(lambda model: {name: one.clone() for name, one in weights_of(model).items()})
+    assert torch.equal(of_masters, gradient(lambda model: weights_of(model, "bfloat16")))
+
+
+def test_a_reference_with_the_same_float32_weights_has_no_divergence(tmp_path):
+    (model := make_model()).save_pretrained(tmp_path)
+    config = make_config(LearnerSection(kl_coefficient=0.1), dtype="bfloat16")
+    config = replace(config, model=replace(config.model, path=str(tmp_path)))
+    assert train(Trainer(config, model), good_and_bad(model)).stats.kl == 0
