@@ -42,7 +42,8 @@ def rounded(weight: Tensor, dtype: torch.dtype, row: int = 0, column: int = 0) -
     matrix, spacing = weight.detach().reshape(-1, *weight.shape[-1:] or [1]), 1 << DROPPED_BITS[dtype]
     # The exclusive or of a number for the row and one for the column is uniform, and independent for any two weights.
     of_rows, of_columns = (
-        _random_bits(axis, (first + size).bit_length())[first : first + size].to(weight.device) % spacing
+        _random_bits(axis, (first + size).bit_length())[first : first + size].to(weight.device, non_blocking=True)
+        % spacing
         for axis, (first, size) in enumerate(zip((row, column), matrix.shape, strict=True))
     )
     result, height = torch.empty_like(matrix, dtype=dtype), max(1, BLOCK // len(of_columns))
