@@ -74,7 +74,7 @@ class TrainResult:
     Attributes:
         run_dir: The run directory, which commands such as `gvm-stream eval` take.
         model_path: The last checkpoint, which transformers loads, or peft if it is an adapter. It has the float32
-            master weights: load it in the run's `model.dtype`, or use `save_model`.
+            master weights; for bfloat16, use `save_model`.
         best_model_path: The trained model with the highest held-out accuracy, or reward where nothing is a success.
             Its lead may be chance: prefer `model_path` unless the summary names a best model. Without held-out prompts,
             it is the last. If even this one is worse than the first model, see `harm`.

@@ -48,7 +48,7 @@ def _marked(model: PreTrainedModel, dtype: str) -> Iterator[tuple[Tensor, Tensor
         part, first = own_slice(parameter)
         if part.dtype != torch.float32 or not part.numel():
             continue
-        part = torch.atleast_1d(part)
+        part = part if part.dim() else part[None]
         height = math.ceil((BLOCK if part.is_cpu else GPU_BLOCK) / part[0].numel())
         for row in range(0, len(part), height):
             block = part[row : row + height]
