@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from benchmarks.quality.long_races import curves, noisy, savings
+from benchmarks.quality.long_races import curves, noisy, precision, savings
 from benchmarks.quality.long_races.gpu_seconds import rates
 from benchmarks.quality.long_races.results import read, saving
 from benchmarks.quality.long_races.table import ratio
@@ -68,6 +68,10 @@ def test_the_readme_has_the_savings_of_the_recorded_runs():
     arms = [(race, name) for race in savings.races() for name in race.arms if name != savings.ON_GPU]
     shares = [100 / race.saving(read(RACES), name, cost).times for race, name in arms for cost in savings.COSTS]
     assert re.findall(r"\| (\d+) %", (ROOT / "README.md").read_text()) == [f"{share:.0f}" for share in shares]
+
+
+def test_the_manual_has_the_recorded_runs_in_bfloat16():
+    assert precision.table(RACES.with_name("precision.jsonl")) in MANUAL
 
 
 def test_random_words_stand_before_every_step_and_leave_the_answer_alone():
