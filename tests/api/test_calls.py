@@ -169,8 +169,8 @@ def test_a_rate_that_is_given_on_a_resume_changes_no_other_key(tmp_path, monkeyp
 
 def test_data_that_the_run_refuses_leave_no_folder(tmp_path):
     (tmp_path / "rows.jsonl").write_text("".join(LINES[:200]))
-    with pytest.raises(GvmStreamError, match="no usable training row"):
-        call(tmp_path, eval_data=tmp_path / "rows.jsonl")
+    with pytest.raises(GvmStreamError, match="no usable held-out row"):
+        call(tmp_path, eval_data=[{"prompt": "", "answer": "1"}])
     assert [path.name for path in tmp_path.iterdir()] == ["rows.jsonl"]
 
 

@@ -9,7 +9,7 @@ import msgspec
 import numpy as np
 
 from gvm_stream.allocator.adaptive.dead_reward import Streak
-from gvm_stream.allocator.adaptive.missing_verdicts import MissingVerdicts, Verdicts
+from gvm_stream.allocator.adaptive.missing_verdicts import GroupVerdicts, LackingPrompts
 from gvm_stream.allocator.adaptive.rule import TargetProgress
 from gvm_stream.allocator.adaptive.subsampling import WorkSums
 from gvm_stream.allocator.adaptive.variance import PromptEvidence, VarianceModel
@@ -83,7 +83,7 @@ class RuleFeedback(msgspec.Struct):
     """Discounted numbers of the rollouts that have ended, and of those without a verdict."""
     calibration: float = 1.0
     """Variance of real gradients over that by the squared norms. A given target is divided by it."""
-    verdicts: MissingVerdicts = msgspec.field(default_factory=MissingVerdicts)
+    verdicts: LackingPrompts = msgspec.field(default_factory=LackingPrompts)
     work: WorkSums = WorkSums()
     """Variance and tokens of the recent batches."""
     streak: Streak = Streak()
@@ -92,7 +92,7 @@ class RuleFeedback(msgspec.Struct):
     def missing_share(self) -> float:
         return self.missing / max(self.rollouts, 1)
 
-    def count_verdicts(self, batch: Sequence[Verdicts]) -> None:
+    def count_verdicts(self, batch: Sequence[GroupVerdicts]) -> None:
         missing = sum(group.missing for group in batch)
         rollouts = missing + sum(group.scored for group in batch)
         keep = math.exp(-rollouts / RECENT_REWARDS)

@@ -23,7 +23,7 @@ WIDESPREAD = 0.05
 ends at half of it, so that the baseline does not switch back and forth."""
 
 
-class Verdicts(NamedTuple):
+class GroupVerdicts(NamedTuple):
     """The numbers of rollouts of a group with and without a verdict."""
 
     prompt: int
@@ -31,7 +31,7 @@ class Verdicts(NamedTuple):
     missing: int
 
 
-class MissingVerdicts(msgspec.Struct):
+class LackingPrompts(msgspec.Struct):
     lacking: dict[str, int] = {}
     """Number of verdicts that each prompt still needs to count as recovered, by its position as text."""
     rollouts: float = 0.0
@@ -40,7 +40,7 @@ class MissingVerdicts(msgspec.Struct):
     count, nor do groups without any: these are bad rows, and say nothing about the others."""
     widespread: bool = False
 
-    def observe(self, batch: Sequence[Verdicts]) -> None:
+    def observe(self, batch: Sequence[GroupVerdicts]) -> None:
         telling = [group for group in batch if group.scored and str(group.prompt) not in self.lacking]
         rollouts = sum(group.scored + group.missing for group in telling)
         keep = math.exp(-rollouts / RECENT_REWARDS)

@@ -26,7 +26,7 @@ from gvm_stream.allocator.adaptive.curriculum import curriculum_weights, expecte
 from gvm_stream.allocator.adaptive.dead_reward import with_leave_one_out
 from gvm_stream.allocator.adaptive.exact_total import affordable, with_total
 from gvm_stream.allocator.adaptive.feedback import RuleFeedback
-from gvm_stream.allocator.adaptive.missing_verdicts import Verdicts
+from gvm_stream.allocator.adaptive.missing_verdicts import GroupVerdicts
 from gvm_stream.allocator.adaptive.rule import (
     SLACK,
     Adaptive,
@@ -332,9 +332,9 @@ class AdaptivePlanner(GroupPlanner):
             self.draw.load_state_dict(state["selector"])
 
 
-def _verdicts(group: OpenGroup) -> Verdicts:
+def _verdicts(group: OpenGroup) -> GroupVerdicts:
     missing = sum(isinstance(entry, Missing) for entry in group.entries)
-    return Verdicts(group.prompt, sum(map(bool, group.entries)) - missing, missing)
+    return GroupVerdicts(group.prompt, sum(map(bool, group.entries)) - missing, missing)
 
 
 def next_round(group: OpenGroup) -> Decision:

@@ -45,7 +45,7 @@ def watch_verdict(state: RunState, item: WorkItem, result: AttemptResult, *, qua
         log.warning("a response got no verdict: %s", reason)
     if result.error and count_reason(state.record.reward_errors, result.error):
         log.warning("a response counts as a failure, because it makes the reward fail: %s", result.error)
-    if not is_evaluation(item.rollout_id):
+    if not (is_evaluation(item.rollout_id) or result.error):  # such a failure does not show that the row works
         state.unscorable.observe(item.prompt, result.outcome)
     reward = result.outcome.reward if isinstance(result.outcome, Scored) else None
     # Where responses are compared, and with a stand-in, the same text rightly gets different rewards.

@@ -12,7 +12,7 @@ from gvm_stream.allocator.types import Outcome, PromptId, Scored, Unscorable
 log = logging.getLogger(__name__)
 
 MIN_ROLLOUTS = 8
-"""Number of rollouts without a verdict from which a row that has never had one is set aside."""
+"""Number of rollouts in a row without a verdict from which a row that has never had a success is set aside."""
 
 
 class UnscorableRows(msgspec.Struct):
@@ -37,7 +37,7 @@ class UnscorableRows(msgspec.Struct):
         """Quarantine the rows that are due, unless the batch has no verdict at all. They get another try later."""
         due, self.due = self.due, []
         for prompt in due if reward_works else ():
-            if prompt in self.counts and not any(allocator.evidence(prompt)):
+            if prompt in self.counts and not allocator.evidence(prompt)[0]:
                 if not (self.set_aside or quiet):
                     log.warning("row %s cannot be scored, so it is set aside, as further such rows will be", prompt)
                 self.set_aside[prompt] = self.counts[prompt][1]

@@ -20,8 +20,8 @@ if TYPE_CHECKING:
 
 PRIOR_ODDS = 1 / 30
 """Odds of a wrong gold answer before any rollout."""
-LIKELY = 0.25
-"""Odds from which a gold answer is called likely wrong: a check is cheap."""
+LIKELY, MIN_REPEATS = 0.25, 4
+"""Odds, and rejections of one answer, from which a gold answer is called likely wrong. A check is cheap."""
 REPEATS = Posterior.of(np.array([0.5]), np.array([1.5]))
 """Distribution of the probability that a model repeats its wrong answer to a hard prompt."""
 STRENGTH = 2.0
@@ -78,7 +78,7 @@ def rows_to_check(state: RunState, prompts: PromptSet) -> list[RowToCheck]:
 def unsolved(position: int, failures: int, repeats: int, a: float, b: float) -> Suspect:
     """Judge a row whose most frequent answer was rejected `repeats` times, under the prior Beta(a, b)."""
     odds, similar = _odds(failures, repeats, a, b), f"similar prompts succeed in {a / (a + b):.0%}"
-    if odds >= LIKELY and repeats > 1:
+    if odds >= LIKELY and repeats >= MIN_REPEATS:
         why = f"the same answer was rejected in {repeats} of {failures} rollouts, and {similar}"
         return Suspect(position, "wrong_gold", why, odds)
     return Suspect(position, "hard", f"no success in {failures} rollout{'s' * (failures > 1)}, and {similar}", odds)

@@ -238,6 +238,8 @@ def sound(report: RunReport) -> Conclusion:
         )
     if missing := without_verdict(report.get("without_verdict", {})):
         problems.append(f"There is no verdict for {missing}.")
+    if errors := without_verdict(report.get("reward_errors", {})):
+        problems.append(f"Errors of the reward count as failures: {errors}.")
     if problem := report.get("diagnosis"):
         problems.append(f"In the last batches, {problem}.")
     if warning := rate_warning(report):

@@ -2,13 +2,14 @@
 
 A function such as `int(text)` raises on a response without a number. That response is a failure: left out, it would
 raise the accuracy, and training would never discourage it. A bad gold answer makes the function raise, too, but on any
-response. So the row is tried with responses that the reward has scored before.
+response. So the row is tried with responses that the reward has scored before. These are wrong there, and a function
+may raise on every wrong answer, so the response is also tried on a row that works.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 
 from msgspec.structs import replace
 
@@ -33,17 +34,26 @@ class ScoredResponses:
             self._lowest = verdict.reward
 
     async def blame(self, item: VerifyItem, error: VerdictUnscorable, verify: Verify) -> Verdict:
-        """Return a failure if the response causes the error again while its row works with another, or else the verdict
-        as it is."""
+        """Return a failure if the response causes the error, or else the verdict of a further call."""
         if not (others := [*(self._successes or self._failures)]):
             return error
         again = await verify(item)
-        if not (isinstance(again, VerdictUnscorable) and again.raised):
+        if not (isinstance(again, VerdictUnscorable) and again.raised and await _causes_error(item, others, verify)):
             return again
-        for other in others:
-            response = {name: getattr(other, name) for name in ("response", "messages", "token_ids", "tokens")}
-            if isinstance(await verify(replace(item, **response, truncated=False)), VerdictScored):
-                rule = "the response makes the reward fail"
-                reason = again.reason
-                return VerdictScored(self._lowest or 0.0, rule=rule, success=False, explanation=reason, error=reason)
-        return again
+        rule, reason = "the response makes the reward fail", again.reason
+        return VerdictScored(self._lowest or 0.0, rule=rule, success=False, explanation=reason, error=reason)
+
+
+async def _causes_error(item: VerifyItem, others: Sequence[VerifyItem], verify: Verify) -> bool:
+    """Return whether the row works with another response, or the response makes a row fail that works with its own."""
+    for other in others:
+        if isinstance(await verify(_with_response(item, other)), VerdictScored):
+            return True
+    elsewhere = await verify(_with_response(others[0], item))
+    fails = isinstance(elsewhere, VerdictUnscorable) and elsewhere.raised
+    return fails and isinstance(await verify(others[0]), VerdictScored)
+
+
+def _with_response(row: VerifyItem, of: VerifyItem) -> VerifyItem:
+    fields = "response", "messages", "token_ids", "tokens", "truncated"
+    return replace(row, **{name: getattr(of, name) for name in fields})

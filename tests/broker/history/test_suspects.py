@@ -17,6 +17,10 @@ def test_a_gold_answer_is_suspect_if_one_answer_is_rejected_where_similar_prompt
     assert unsolved(0, failures, repeats, *similar).cause == cause
 
 
+def test_two_equal_answers_raise_no_alarm():
+    assert unsolved(0, 2, 2, 50.0, 1.0).cause == "hard"
+
+
 def test_more_rejections_of_one_answer_rank_higher():
     odds = [unsolved(0, count, count, *EASY).odds for count in (1, 2, 4, 8)]
     assert odds == sorted(set(odds))

@@ -32,3 +32,11 @@ async def test_only_an_error_that_the_response_causes_is_a_failure(tmp_path, out
     assert isinstance(failure, VerdictScored)
     assert (failure.accepted, failure.reward, "invalid literal" in failure.error) == (False, -1, True)
     assert [type(other) for other in others] == [VerdictUnscorable] * 4
+
+
+async def test_a_reward_that_raises_on_every_wrong_answer_gives_failures(tmp_path):
+    (tmp_path / "own.py").write_text("def reward(response, answer):\n    assert response == answer\n    return 1\n")
+    async with VerifierPool(VerifierSection(kind="python", function=f"{tmp_path}/own.py:reward", workers=1)) as pool:
+        await score(pool, [VerifyItem(answer="7", response="7")])
+        (verdict,) = await score(pool, [VerifyItem(answer="8", response="9")])
+    assert (verdict.accepted, verdict.reward) == (False, 0)
