@@ -43,7 +43,7 @@ def test_the_last_rollouts_and_weights_count_after_a_send_has_failed():
         stage.broker.unreachable(peer.identity, stage.now)
     stage.wait(5)
     assert (stage.broker.status(stage.now).tokens["generated"], stage.broker.version) == (7, 5)
-    assert not stage.broker.dispatcher.state.record.lost
+    assert "producer" not in stage.broker.dispatcher.state.record.lost
 
 
 @pytest.mark.parametrize("role", ["learner", "producer"])

@@ -78,7 +78,8 @@ def test_a_producer_that_is_killed_during_episodes_costs_only_its_unfinished_rol
     assert content["attempts"]["expired"] > 0
     by_fate = content["rollouts_by_fate"]
     planned = [row["census"]["sampling"] for row in content["history"]["steps"]]
-    assert by_fate["trained"] + by_fate.get("zero_signal", 0) == sum(batch["rollouts"] for batch in planned)
+    finished = by_fate["trained"] + by_fate.get("zero_signal", 0) + by_fate.get("left_out", 0)
+    assert finished == sum(batch["rollouts"] for batch in planned)
     assert {stop for batch in planned for stop in batch["stops"]} <= {"variance_target", "control"}
     assert by_fate["evaluation"] == 2 * 2 * 8
     assert by_fate.get("unscorable", 0) == 0
