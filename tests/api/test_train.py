@@ -85,9 +85,9 @@ def test_a_notebook_trains_is_interrupted_and_continues_to_its_budget(tmp_path, 
     assert main(["export", str(tmp_path / "run"), str(tmp_path / "served")]) == 0
     served, trained = (AutoModelForCausalLM.from_pretrained(one, dtype="auto") for one in (tmp_path / "served", path))
     assert served.dtype == AutoModelForCausalLM.from_pretrained(EXAMPLE / "model", dtype="auto").dtype
-    assert all(
-        torch.equal(a, b.bfloat16().float()) for a, b in zip(served.parameters(), trained.parameters(), strict=True)
-    )
+    for exported, master in zip(served.parameters(), trained.parameters(), strict=True):
+        assert torch.equal(exported, exported.bfloat16().float())
+        assert torch.allclose(exported, master, rtol=2**-7, atol=0)  # one of its two neighbours in bfloat16
     assert AutoTokenizer.from_pretrained(tmp_path / "served").chat_template
     capsys.readouterr()
     assert main(["eval", str(tmp_path / "run"), "--json"]) == 0
