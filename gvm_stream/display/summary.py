@@ -114,8 +114,6 @@ def _warnings(report: RunReport) -> Rows:
         yield "reward errors", f"counted as failures: {errors}"
     if rows := report.get("set_aside"):
         yield "set aside", f"{rows:,} row{'s' * (rows > 1)} that could never be scored; see gvm-stream prompts"
-    if any(row["cause"] == "wrong_gold" for row in report.get("rows_to_check", ())):
-        yield "rows to check", "some gold answers are likely wrong; see gvm-stream prompts"
     if fitted := report.get("heldout_fitted"):
         yield "evaluations", f"{fitted} prompts of each held-out set, since more did not fit into run.max_seconds"
     valid = valid_evaluations(report)
