@@ -11,7 +11,7 @@ from gvm_stream.config.verifier import ANSWER_KINDS, VerifierSection
 from gvm_stream.errors import StreamError
 from gvm_stream.verify.parts.gather import parts_of
 from gvm_stream.verify.pool import VerifierPool
-from gvm_stream.verify.verdict import Verdict, VerdictScored, VerifyItem
+from gvm_stream.verify.verdict import Verdict, VerdictScored, VerdictUnscorable, VerifyItem
 
 SELF_CONTAINED = (ANSWER_KINDS - {"code"}) | {"format", "agent"}
 """Verifiers that depend on nothing but rollout and gold answer."""
@@ -67,10 +67,18 @@ async def evaluate(
     async def score_one(index: int) -> None:
         found[index] = await score(pool, groups[index], comparing, evaluation=True)
 
+    async def blame_one(index: int) -> None:
+        if isinstance(verdict := found[index][0], VerdictUnscorable):
+            found[index] = [await _with_blame(pool, groups[index][0], verdict)]
+
     async def score_all() -> None:
         async with anyio.create_task_group() as scoring:
             for index in range(len(groups)):
                 scoring.start_soon(score_one, index)
+        if not comparing:  # an error that came before the first reward had no other response to be compared with
+            async with anyio.create_task_group() as scoring:
+                for index in range(len(groups)):
+                    scoring.start_soon(blame_one, index)
         tasks.cancel_scope.cancel()
 
     async with VerifierPool(settings) as pool, anyio.create_task_group() as tasks:

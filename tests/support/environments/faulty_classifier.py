@@ -8,7 +8,8 @@ from tests.support.environments.faulty_service import service
 
 def rewards(self, rows):
     tokenizer = classifier_tokenizer(self._model.name_or_path)
-    return [asyncio.run(service(tokenizer.decode(row.ids))) for row in rows]
+    prompts = [tokenizer.decode(row.ids).partition("<tool_call>")[0] for row in rows]  # a call repeats its prompt
+    return [asyncio.run(service(prompt)) for prompt in prompts]
 
 
 Classifier.rewards = rewards

@@ -3,7 +3,7 @@
 import pytest
 
 from gvm_stream.config import VerifierSection
-from gvm_stream.verify.outages.scoring import score
+from gvm_stream.verify.outages.scoring import evaluate, score
 from gvm_stream.verify.pool import VerifierPool
 from gvm_stream.verify.verdict import VerdictScored, VerdictUnscorable, VerifyItem
 
@@ -40,3 +40,11 @@ async def test_a_reward_that_raises_on_every_wrong_answer_gives_failures(tmp_pat
         await score(pool, [VerifyItem(answer="7", response="7")])
         (verdict,) = await score(pool, [VerifyItem(answer="8", response="9")])
     assert (verdict.accepted, verdict.reward) == (False, 0)
+
+
+async def test_an_evaluation_counts_an_error_that_comes_before_the_first_reward(tmp_path):
+    slow = "import time\n" + REWARD.replace("    return None if", "    time.sleep(response == '7')\n    return None if")
+    (tmp_path / "own.py").write_text(slow)
+    settings = VerifierSection(kind="python", function=f"{tmp_path}/own.py:reward", workers=2)
+    items = [VerifyItem(answer="7", response=response) for response in ("seven", "7")]
+    assert [verdict.accepted for verdict in await evaluate(settings, [items], ())] == [False, True]
