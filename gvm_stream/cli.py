@@ -270,7 +270,12 @@ def _allocator(options: argparse.Namespace, overrides: list[str]) -> int:
         if options.supervised:
             run_allocator(config, resume=options.resume, supervised=True)
         else:
+            from gvm_stream.config.dotted_keys import values_of
+            from gvm_stream.config.recommended import departure
             from gvm_stream.display.allocator_log import AllocatorLog
+
+            if method := departure(values_of(config)):
+                logging.getLogger(__name__).info("method: %s", method)
 
             display = AllocatorLog(config.run.log_format)
             run_allocator(config, resume=options.resume, supervised=False, origins=origins, display=display)

@@ -21,6 +21,7 @@ from msgspec import inspect as types
 
 from gvm_stream.allocator.policies import POLICIES
 from gvm_stream.config import Config
+from gvm_stream.config.dotted_keys import OF_NEW_RUN, implied_keys
 from gvm_stream.config.sizes import BATCH_ROLLOUTS, LARGEST
 from gvm_stream.estimators.advantages import ADVANTAGES
 from gvm_stream.estimators.demonstrations import DEMONSTRATIONS
@@ -62,8 +63,8 @@ resumed. The options of policies have further bounds, which an error message sta
 
 ## The keys that matter most
 
-Most runs need no others. The defaults on this page are those of a file without a recipe; `init` and `train`
-[choose many values themselves](training.md#what-is-chosen-for-you).
+Most runs need no others. The defaults on this page are those of the default recipe. Another recipe
+changes the keys of its method, and `init` and `train` [choose many values themselves](training.md#what-is-chosen-for-you).
 """
 MAIN_KEYS = {
     "model.path": "The [model](data.md#models) to train: a folder or a hub name.",
@@ -230,7 +231,7 @@ def signature(node: ast.stmt) -> str:
         bases = ", ".join(map(ast.unparse, node.bases)).replace("AllocatingTrainer", "trl.GRPOTrainer")
         return f"class {node.name}({bases})" if bases else f"class {node.name}"
     if not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-        text = re.sub(r"_NotGiven\((.*)\)", r"\1", ast.unparse(node))  # these mark the defaults of Settings
+        text = re.sub(r"_Not(?:Given|Named)\((.*)\)", r"\1", ast.unparse(node))  # these mark the defaults of Settings
         return re.sub(r"_default_budget\((.*)\)", r"Rollouts(rollouts=\1)", text)
     returns = ast.unparse(node.returns) if node.returns else "None"
     decorators = {ast.unparse(decorator) for decorator in node.decorator_list}
@@ -316,8 +317,9 @@ def bounds(kind: types.Type) -> str:
     return ", ".join(filter(None, [*found, "; or ".join(filter(None, (bounds(one) for one in inner if one)))]))
 
 
-def default_of(field: types.Field) -> str:
+def default_of(field: types.Field, key: str) -> str:
     default = field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory()
+    default = (OF_NEW_RUN | implied_keys({})).get(key, default)
     return "required" if field.required else "not set" if default is None else f"`{toml(default)}`"
 
 
@@ -328,7 +330,7 @@ def table(fields: list[types.Field], prefix: str, meanings: Mapping[str, str]) -
         meaning = prose(" ".join((meaning or "").split()))
         key = f"{prefix}{field.name}"
         limits = bounds(field.type) + (f", ≤ {LARGEST[key]}" if key in LARGEST else "")
-        rows.append([f"`{key}`", type_name(field.type), default_of(field), limits, meaning])
+        rows.append([f"`{key}`", type_name(field.type), default_of(field, key), limits, meaning])
     width = 5 if any(row[4] for row in rows[2:]) else 4
     return "\n".join("| " + " | ".join(cell.replace("|", r"\|") for cell in row[:width]) + " |" for row in rows)
 
@@ -371,7 +373,7 @@ def main_keys() -> str:
         for name in key.split("."):
             (field,) = (field for field in kind.fields if field.name == name)
             kind = bare(field.type)
-        rows.append(f"| [`{key}`](#{key.partition('.')[0]}) | {default_of(field)} | {meaning} |")
+        rows.append(f"| [`{key}`](#{key.partition('.')[0]}) | {default_of(field, key)} | {meaning} |")
     return "\n".join(rows)
 
 

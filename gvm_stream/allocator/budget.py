@@ -39,7 +39,7 @@ class Tokens(Budget, frozen=True, kw_only=True, tag="tokens"):
     ```python
     from gvm_stream.allocator import Settings, Tokens
 
-    settings = Settings(budget=Tokens(tokens=4000, rollouts=8))
+    settings = Settings(policy="neyman", budget=Tokens(tokens=4000, rollouts=8))
     ```
 
     Args:
@@ -60,7 +60,7 @@ class Variance(Budget, frozen=True, kw_only=True, tag="variance"):
     ```python
     from gvm_stream.allocator import Settings, Variance
 
-    settings = Settings(budget=Variance(rollouts=8, relative=1.0))
+    settings = Settings(policy="neyman", budget=Variance(rollouts=8, relative=1.0))
     ```
 
     Args:
@@ -79,7 +79,7 @@ class Price(Budget, frozen=True, kw_only=True, tag="price"):
     ```python
     from gvm_stream.allocator import Price, Settings
 
-    settings = Settings(budget=Price(price=1e-3, rollouts=8))
+    settings = Settings(policy="neyman", budget=Price(price=1e-3, rollouts=8))
     ```
 
     Args:

@@ -7,6 +7,12 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from gvm_stream.allocator.budget import Rollouts, uniform_size
+from gvm_stream.allocator.published.elimination import Elimination
+
+
+def options_of_elimination(options: Mapping[str, Any]) -> list[str]:
+    """Return the names of the options that belong to the policy `elimination`."""
+    return [name for name in options if name in Elimination.__struct_fields__]
 
 
 def target_conflicts(values: Mapping[str, Any], rollouts: float) -> Iterator[tuple[str, object, str]]:

@@ -16,7 +16,7 @@ from __future__ import annotations
 import math
 import warnings
 from collections import Counter, deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import msgspec
@@ -298,18 +298,24 @@ def _rounded(settings: Settings, n: int, groups: int) -> Settings:
     return msgspec.structs.replace(settings, design="planned", prompts_per_step=prompts, **limits)
 
 
+def idle_in_fixed_groups(settings: Settings) -> Iterator[str]:
+    """Yield a sentence on each part of the policy that has no effect with fixed groups."""
+    capabilities, policy = settings.capabilities, policy_in_words(settings)
+    if capabilities.sets_prompt_count and not capabilities.meets_target:
+        yield (
+            f"{policy} decides how many prompts share a step, which has no effect with fixed groups: every step has "
+            f"prompts_per_step = {settings.prompts_per_step} prompts"
+        )
+    if capabilities.two_stage:
+        yield f"{policy} has a second stage, which fixed groups never sample"
+
+
 def _check_policy(settings: Settings) -> None:
     capabilities, policy = settings.capabilities, policy_in_words(settings)
     if capabilities.design != "planned" or capabilities.refills or capabilities.max_draws > 1:
         raise ValueError(f"{policy} changes its plan within a step, which fixed groups cannot")
-    if capabilities.sets_prompt_count and not capabilities.meets_target:
-        warnings.warn(
-            f"{policy} decides how many prompts share a step, which has no effect with fixed groups: every step has "
-            f"prompts_per_step = {settings.prompts_per_step} prompts",
-            stacklevel=3,
-        )
-    if capabilities.two_stage:
-        warnings.warn(f"{policy} has a second stage, which fixed groups never sample", stacklevel=3)
+    for problem in idle_in_fixed_groups(settings):
+        warnings.warn(problem, stacklevel=3)
     warn_without_outcomes(settings, stacklevel=4)
 
 

@@ -38,7 +38,7 @@ class Mean(msgspec.Struct, frozen=True, tag="mean"):
     ```python
     from gvm_stream.allocator import Mean, Settings
 
-    settings = Settings(objective=Mean(), coefficient="raft")
+    settings = Settings(policy="neyman", objective=Mean(), coefficient="raft")
     ```
     """
 

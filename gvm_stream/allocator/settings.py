@@ -16,7 +16,7 @@ from numpy.typing import ArrayLike
 from gvm_stream.allocator import budget as budgets
 from gvm_stream.allocator.arrays import Bools, Floats
 from gvm_stream.allocator.budget import AnyBudget, Rollouts, Tokens, Variance
-from gvm_stream.allocator.conflicts import target_conflicts
+from gvm_stream.allocator.conflicts import options_of_elimination, target_conflicts
 from gvm_stream.allocator.costs import is_amount
 from gvm_stream.allocator.estimates.table import Estimates
 from gvm_stream.allocator.objectives import Objective, Own
@@ -30,6 +30,10 @@ OF_COUNTS = ("memory_versions", "learn_prior", "change_point")
 
 class _NotGiven(int):
     """A default that can be told from the same number given by the caller."""
+
+
+class _NotNamed(str):
+    """The default policy, which can be told from the same name given by the caller."""
 
 
 @cache
@@ -51,10 +55,11 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     ```
 
     Args:
-        policy: Name of the allocation policy, or `module:Class` for your own `Policy`. `adaptive` selects
-            prompts, and samples each until its variance target is met, or plans its size for a trainer that needs that.
-            `neyman` only sizes groups,
-            `elimination` selects prompts and plans their sizes, and `uniform` treats all prompts alike.
+        policy: Name of the allocation policy, or `module:Class` for your own `Policy`. The default, `adaptive`,
+            selects prompts, and samples each until its variance target is met, or plans its size for a trainer that
+            needs that. `neyman` only sizes groups, `elimination` selects prompts and plans their sizes, and `uniform`
+            treats all prompts alike. If you name none and another setting does not work with `adaptive`, the policy is
+            `elimination`, and a warning says why.
         options: Hyper-parameters of the policy. Those that are left out have their published defaults.
         design: One of the designs of the policy; None selects its default.
         coefficient: Gradient estimator of a prompt, which sets the variance to minimise and the coefficients of the
@@ -111,7 +116,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         ValueError: For values that are out of range or do not fit together. The message names them.
     """
 
-    policy: str = "neyman"
+    policy: str = _NotNamed("adaptive")
     options: dict[str, Any] = {}
     design: Design | None = None
     coefficient: Coefficient = "rloo"
@@ -144,6 +149,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     carry_over: bool = False
 
     def __post_init__(self) -> None:
+        if isinstance(self.policy, _NotNamed):
+            msgspec.structs.force_setattr(self, "policy", self._default_policy())
         largest, (low, high) = budgets.MAX_ROLLOUTS, budgets.TARGET_RANGE
         defaults = {name for name in self.__struct_fields__ if isinstance(getattr(self, name), _NotGiven)}
         if isinstance(self.budget, Rollouts) and self.budget is _default_budget(self.budget.rollouts):
@@ -163,6 +170,17 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
             if name in defaults:
                 msgspec.structs.force_setattr(self, name, value)
         self.check()
+
+    def _default_policy(self) -> str:
+        """Return `adaptive`, or `elimination` with a warning if a given setting needs it, as in a run."""
+        values = msgspec.structs.asdict(self) | {"variance_target": None}
+        causes = [f"{name} = {value!r}" for name, value, _ in target_conflicts(values, 1) if name != "max_rollouts"]
+        causes += [f"the option {name}" for name in options_of_elimination(self.options)]
+        if not causes:
+            return "adaptive"
+        problem = f"the adaptive rule does not work with {causes[0]}, so the policy is 'elimination'"
+        warnings.warn(f"{problem}; name a policy to choose it yourself", stacklevel=3)
+        return "elimination"
 
     def __copy__(self) -> Settings:
         return self

@@ -6,19 +6,17 @@ import difflib
 import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from copy import deepcopy
 from dataclasses import dataclass, field
 from functools import partial
 from os import PathLike, fspath
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from gvm_stream.api.calls import WRITTEN
 from gvm_stream.api.factory import FactoryCall
 from gvm_stream.api.findings import Findings, shown
-from gvm_stream.api.group_size import former_groups, stated_group
+from gvm_stream.api.group_size import stated_group
 from gvm_stream.api.grpo import SHARED, GrpoTranslation, fields_of
 from gvm_stream.api.images import has_images, processor_keys
 from gvm_stream.api.inputs import data_source, saved_reward, weighted_parts
@@ -39,13 +37,13 @@ from gvm_stream.api.trl_notes import NOTES
 from gvm_stream.broker.rollout_log import EACH
 from gvm_stream.checks.images import takes_images
 from gvm_stream.config import BUDGETS, Config
+from gvm_stream.config.allocation import TARGET
 from gvm_stream.config.dotted_keys import nested
 from gvm_stream.config.error_messages import bad_values, unknown_keys
 from gvm_stream.config.overrides import json_value
 from gvm_stream.config.recipes import option_keys
 from gvm_stream.config.synonyms import REFUSED, SYNONYMS
 from gvm_stream.config.trl_fields import TRL_NAMES, GrpoArguments
-from gvm_stream.config.variance_target import TARGET
 from gvm_stream.errors import ConfigError
 from gvm_stream.models.files import max_positions, text_settings, with_revision
 from gvm_stream.wording import PYTHON_CALL, Detail
@@ -66,8 +64,6 @@ OF_TRAINER = {
 """Argument names of TRL's trainer."""
 NEVER = 1_000_000
 """A number of batches that no run reaches."""
-LATER = ("data.convention", "verifier.reward_model.format", "model.quantization", "learner.advantage_options")
-"""Keys that earlier releases have not derived from a call."""
 
 
 @dataclass
@@ -89,15 +85,6 @@ class Arguments:
     reward_tokenizers: Any = None
 
 
-class Translation(NamedTuple):
-    """The keys that a release makes of a call."""
-
-    version: int
-    """The `CallRecord.version` of that release."""
-    keys: dict[str, object]
-    notes: list[str]
-
-
 @dataclass
 class Translated:
     keys: dict[str, object]
@@ -114,8 +101,8 @@ class Translated:
     show_completions: int = 0
     trl: GrpoArguments | None = None
     """The fields of a call that has TRL's defaults."""
-    earlier: list[Translation] = field(default_factory=list)
-    """The keys of a resuming call as earlier releases have made them, with which their runs continue."""
+    own: set[str] = field(default_factory=set)
+    """The keys that the call names itself."""
     of_trl: set[str] = field(default_factory=set)
     """The keys that arguments or defaults of TRL have set."""
 
@@ -180,34 +167,19 @@ def translate(call: Arguments, staging: Path) -> Translated:
         findings.notes.append(note if call.args is None else Detail(note))
     as_in_trl = complete and (rewards.get("verifier.kind") == "python" or "verifier.reward_model.paths" in rewards)
     own_prompts = images or not own.keys().isdisjoint(("data.format", "environment.agent"))
-
-    def all_keys(translated: dict[str, object], findings: Findings) -> dict[str, object]:
-        made = keys | translated
-        if as_in_trl and row.get("prompt") is not None and not own_prompts:
-            made = with_prompt_keys(made, row["prompt"], findings)
-        if complete or of_trainer:
-            made |= _convention_keys([*(part for part, _ in parts), *added], made | own | rewards, own, findings)
-        made = {key: _plain(key, value, findings) for key, value in (made | own | tools | rewards).items()}
-        return _with_factory(factory, made, found.trl, own, findings) if factory else made
-
-    common = deepcopy(findings)
     translated = grpo.keys(rows, context)
-    found.keys, found.of_trl = all_keys(translated, findings), translated.keys() - own.keys()
+    keys |= translated
+    if as_in_trl and row.get("prompt") is not None and not own_prompts:
+        keys = with_prompt_keys(keys, row["prompt"], findings)
+    if complete or of_trainer:
+        keys |= _convention_keys([*(part for part, _ in parts), *added], keys | own | rewards, own, findings)
+    keys = {key: _plain(key, value, findings) for key, value in (keys | own | tools | rewards).items()}
+    found.keys = _with_factory(factory, keys, found.trl, own, findings) if factory else keys
+    found.own, found.of_trl = set(own), translated.keys() - own.keys()
     for key, problem in bad_values(found.keys, "the call"):
         findings.refuse(problem + (f" (from {grpo.fields[key]})" if key in grpo.fields and key not in own else ""))
     found.notes = findings.conclude()
-    for group in former_groups(method) if found.resume else ():
-        then = deepcopy(common)
-        former = GrpoTranslation(fields, method, then, complete=complete, former_group=group)
-        found.earlier += _earlier(all_keys(former.keys(rows, context), then), own, then)
     return found
-
-
-def _earlier(keys: dict[str, object], own: Mapping[str, object], findings: Findings) -> list[Translation]:
-    """Return the translation of version 1, which has these `keys`, and that of version 0."""
-    revised = {key: value for key, value in (dict.fromkeys(LATER) | findings.earlier).items() if key not in own}
-    first = {key: value for key, value in (keys | revised).items() if value is not None}
-    return [Translation(1, keys, findings.conclude()), Translation(0, first, findings.conclude())]
 
 
 def _with_factory(
@@ -248,7 +220,6 @@ def _convention_keys(
     if (lists or found) and own.keys().isdisjoint(OWN_LAYOUT) and own.get("data.convention") != "auto":
         sizes = evaluation_keys(keys) if lists or "eval.samples" in keys else {}
         revised = sizes | ({"learner.max_skipped": NEVER} if any(map(reads_progress, rewards)) else {})
-        findings.earlier |= {key: keys.get(key) for key in revised}
         found |= {"data.convention": "trl", **revised}
     return found
 
@@ -348,11 +319,8 @@ def _model_keys(
     source, keys = with_revision(path, revision), dict[str, object]({"model.path": path})
     if found.origin and (quantization := model_objects.quantized_on_loading(model, source)):
         keys["model.quantization"] = quantization
-    if tokenizer is not None:
-        if template := model_objects.own_template(tokenizer, source):
-            keys["data.chat_template"] = template
-        elif (named_before := str(findings.earlier.get("model.path", ""))) and not WRITTEN.search(named_before):
-            findings.earlier["data.chat_template"] = model_objects.own_template(tokenizer, named_before) or None
+    if tokenizer is not None and (template := model_objects.own_template(tokenizer, source)):
+        keys["data.chat_template"] = template
     return keys | (lora_keys(lora, source, findings) if lora is not None else {})
 
 

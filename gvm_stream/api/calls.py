@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -27,6 +27,7 @@ from gvm_stream.files import INPUTS, numbered_folders
 from gvm_stream.fingerprints.fingerprint import CODE as CODE
 from gvm_stream.fingerprints.fingerprint import Fingerprint, file_checksum
 from gvm_stream.fingerprints.sources import source_fingerprint
+from gvm_stream.migrate.calls import VERSION, as_recorded
 from gvm_stream.wording import PYTHON_CALL
 
 CALL = Path(INPUTS) / "call.json"
@@ -53,9 +54,11 @@ class CallRecord(msgspec.Struct, frozen=True):
     code: str
     """Checksum of the reward functions."""
     version: int = 0
-    """Version of the translation from arguments to keys: 0 or 1 for `Translated.earlier`, and else 2."""
+    """Version of the translation from arguments to keys; see `migrate/calls.py`."""
     reward: Fingerprint | None = None
     """Takes the place of `code`; None in records of earlier releases."""
+    own: frozenset[str] = frozenset()
+    """The keys that the call names itself, and that are no translation."""
 
 
 class Match(NamedTuple):
@@ -68,7 +71,7 @@ class Match(NamedTuple):
     """Descriptions of the changes with which the run cannot be resumed."""
 
 
-def call_of(keys: Mapping[str, object], code: str, wanted: Path) -> CallRecord:
+def call_of(keys: Mapping[str, object], code: str, wanted: Path, own: Iterable[str] = ()) -> CallRecord:
     found = dict(_leaves(_moved(referenced(keys), f"{INPUTS}/")))
     for key, value in found.items():
         if not (SOURCE.fullmatch(key) and isinstance(value, str)):
@@ -77,7 +80,7 @@ def call_of(keys: Mapping[str, object], code: str, wanted: Path) -> CallRecord:
             found[key] = f"{INPUTS}/{Path(value).name}"
         elif os.path.exists(value):
             found[key] = OF_FILE + file_checksum(Path(value), model=key == "model.path")
-    return CallRecord(wanted.name, found, code, version=2, reward=source_fingerprint(_code_paths(keys)))
+    return CallRecord(wanted.name, found, code, VERSION, source_fingerprint(_code_paths(keys)), frozenset(own))
 
 
 def in_folder(keys: Mapping[str, object], folder: Path) -> dict[str, object]:
@@ -163,6 +166,7 @@ def _match(call: CallRecord, keys: Mapping[str, object], folder: Path, wanted: P
     old, new = dict(_leaves(values_of(config))) if config else {}, call.keys
     if before:
         old |= before.keys
+        new = as_recorded(new, before.keys, call.own) if before.version < VERSION else new
         changed = [key for key in {**before.keys, **new} if old.get(key) != new.get(key)]
     else:
         changed = _changed_settings(keys, folder, config) if config else []

@@ -15,8 +15,6 @@ MAX_SHOWN = 80
 class Findings:
     def __init__(self) -> None:
         self.notes: list[str] = []
-        self.earlier: dict[str, object] = {}
-        """The keys that earlier releases have made otherwise of the same arguments. None stands for no key."""
         self._problems: list[str] = []
         self._ignored: dict[tuple[str, bool], list[str]] = defaultdict(list)
 

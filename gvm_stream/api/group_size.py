@@ -8,10 +8,9 @@ from typing import Any, NamedTuple
 import msgspec
 
 from gvm_stream.config import AllocationSection
+from gvm_stream.config.allocation import GROUP
 from gvm_stream.config.dotted_keys import dotted, nested
-from gvm_stream.config.recipe_forms import GROUP, LARGER_GROUP
-from gvm_stream.config.recipes import RECIPES, recipe_keys
-from gvm_stream.config.trl_fields import GrpoArguments
+from gvm_stream.config.recipes import recipe_keys
 
 
 class GroupOfCall(NamedTuple):
@@ -19,8 +18,6 @@ class GroupOfCall(NamedTuple):
     """Expected number of rollouts of a prompt; 0 if a key is invalid."""
     varying: bool
     """Whether a variance target decides the sizes."""
-    keys: dict[str, object]
-    """Keys that keep the automatic set-up from enlarging the groups, and with them the batch."""
     of_recipe: float | None = None
     """The recipe's own group size, if the call replaces it."""
 
@@ -50,21 +47,7 @@ def planned_group(given: Mapping[str, Any]) -> GroupOfCall:
     try:
         allocation = msgspec.convert(msgspec.to_builtins(sizes, enc_hook=float), AllocationSection)
     except (TypeError, ValueError):
-        return GroupOfCall(0, False, {})
+        return GroupOfCall(0, False)
     size = allocation.rollouts_per_prompt
-    former = str(keys.get("run.recipe")).startswith("recommended") and keys.get("allocation.policy") != "adaptive"
-    may_grow = former and GROUP not in given and size < LARGER_GROUP
-    return GroupOfCall(
-        allocation.usual_group,
-        bool(allocation.variance_target),
-        {GROUP: recipe[GROUP]} if may_grow else {},
-        None if recipe.get(GROUP) == size else recipe.get(GROUP),
-    )
-
-
-def former_groups(own: Mapping[str, object]) -> list[float]:
-    """Return the group sizes that earlier releases have assumed for the recipe of a call."""
-    name, default = str(own.get("run.recipe")), GrpoArguments().num_generations
-    if name == "recommended":
-        return [2, 4]
-    return [RECIPES[name].keys.get(GROUP, default) if name in RECIPES else default]
+    of_recipe = None if recipe.get(GROUP) == size else recipe.get(GROUP)
+    return GroupOfCall(allocation.usual_group, bool(allocation.variance_target), of_recipe)

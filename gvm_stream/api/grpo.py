@@ -16,7 +16,7 @@ from gvm_stream.api.findings import Findings, shown
 from gvm_stream.api.generation_kwargs import stop_keys
 from gvm_stream.api.group_size import planned_group
 from gvm_stream.config import BUDGETS, AllocationSection, LearnerSection, SamplingSection, TrackerName
-from gvm_stream.config.recipe_forms import GROUP
+from gvm_stream.config.allocation import GROUP
 from gvm_stream.config.recipes import RECIPES
 from gvm_stream.config.trl_fields import AFFECT_RESULT, IGNORED, RENAMED, TRL_NAMES, UNSUPPORTED, GrpoArguments
 from gvm_stream.wording import Detail
@@ -89,8 +89,7 @@ class GrpoTranslation:
     """The keys for the fields that are `given`.
 
     If the call is `complete`, TRL's defaults stand for the other fields, except where a recipe has its own method.
-    `own` are the keys that the call has besides. They win. With a `former_group`, sizes are those of the releases that
-    assumed this group size for the recipe, whatever the other keys made of it.
+    `own` are the keys that the call has besides. They win.
     """
 
     def __init__(
@@ -100,10 +99,8 @@ class GrpoTranslation:
         findings: Findings,
         *,
         complete: bool,
-        former_group: float = 0,
     ) -> None:
         self._findings, self._own, self._complete = findings, own, complete
-        self._former_group = former_group
         self._given = dict(self._usable({RENAMED.get(name, name): value for name, value in given.items()}))
         self.arguments = GrpoArguments(**self._given)
         logging_steps = given.get("logging_steps")
@@ -185,9 +182,8 @@ class GrpoTranslation:
         self._put(GROUP, a.num_generations, "num_generations", of_method=True)
         if not self._counts(*BATCH):
             return
-        given = self._keys | dict(self._own)
-        planned = planned_group(given)
-        group = given.get(GROUP, self._former_group) if self._former_group else planned.mean
+        planned = planned_group(self._keys | dict(self._own))
+        group, varying = planned.mean, planned.varying
         step = a.per_device_train_batch_size * a.gradient_accumulation_steps
         sampled = a.per_device_train_batch_size * (a.steps_per_generation or a.gradient_accumulation_steps)
         if a.generation_batch_size and a.steps_per_generation:
@@ -203,11 +199,9 @@ class GrpoTranslation:
                 f"of {sampled} completions, or be a multiple of it"
             )
         self._mini_batches, generations = max(1, sampled // step), max(1, step // sampled)
-        varying = planned.varying and not self._former_group
         sampled_prompts = max(1, round(sampled / group)) if varying else math.ceil(sampled / group)
         prompts = sampled_prompts * generations
-        if self._recipe and not self._former_group:
-            self._keys |= planned.keys
+        if self._recipe:
             self._findings.notes.append(planned.describe(prompts))
         if sampled % group and not varying:
             self._findings.notes.append(
@@ -288,7 +282,6 @@ class GrpoTranslation:
         elif a.optim in ADAMW_8BIT and not find_spec("bitsandbytes"):
             reason = ", since the extra qlora is not installed"
         elif a.optim in ADAMW_8BIT:
-            self._findings.earlier["learner.optimizer"] = "adamw"
             if "paged" in a.optim:
                 self._findings.notes.append(Detail(f'optim = "{a.optim}" gives a new run 8-bit AdamW without paging.'))
             return "adamw_8bit"

@@ -90,7 +90,6 @@ def origin_of(
     if adapters:
         _require_separable(model, weights, same_weights=same_weights)
     trained = any(value.any() for key, value in base.state_dict().items() if ".lora_B" in key)
-    earlier = str(staging / f"model-{weights_checksum(model)}") if trained or not (same_weights or adapters) else source
     path, suffix = source, ""
     if not same_weights or stored != model_settings(base) or _other_rules(tokenizer, source):
         suffix = f"-{settings_checksum(base, tokenizer)}"
@@ -98,12 +97,10 @@ def origin_of(
         _save_base(base, weights if adapters else None, path)
         _save_tokenizer(base, tokenizer, source, path)
         findings.notes += lost_in_copy(base, tokenizer, path)
-        if same_weights or not adapters:
-            findings.earlier["model.path"] = earlier
     if not trained:
         return Origin(path, next(iter(adapters), None))
     options = {"save_embedding_layers": False} if suffix else {}  # the copy has them, resized or not
-    model.save_pretrained(folder := earlier + suffix, **options)
+    model.save_pretrained(folder := str(staging / f"model-{weights_checksum(model)}{suffix}"), **options)
     _save_tokenizer(base, tokenizer, source, folder)
     if suffix:  # the copy is found beside the adapter, wherever both are moved
         file, of_base = Path(folder) / ADAPTER, {"base_model_name_or_path": Path(path).name, "revision": None}
@@ -127,7 +124,6 @@ def with_tokenizer(path: str, revision: str, tokenizer: Any, staging: Path, find
     _save_base(model, None, folder)
     _save_tokenizer(model, tokenizer, source, folder)
     findings.notes += lost_in_copy(model, tokenizer, folder)
-    findings.earlier["model.path"] = path
     return folder
 
 

@@ -20,10 +20,11 @@ from gvm_stream.api.staging import InputFiles
 from gvm_stream.broker.resuming import FIXED, SPOOL
 from gvm_stream.config import Config
 from gvm_stream.config.dotted_keys import defaults, dotted, implied_keys, nested, values_of
-from gvm_stream.config.file import load_config, parse_config, resolve_config, written
+from gvm_stream.config.file import load_config, parse_config, resolve_config, values_for_all_hosts
 from gvm_stream.config.origins import KeyOrigin, Origins, read_origins
 from gvm_stream.config.overrides import Overrides
-from gvm_stream.config.resolve import merge_stored, stored_form, with_options
+from gvm_stream.config.recipes import RECIPES
+from gvm_stream.config.resolve import METHOD, merge_stored, with_options
 from gvm_stream.errors import ConfigError, GvmStreamError, StreamError
 from gvm_stream.learner.retention import LIMIT, MIN_KEPT
 from gvm_stream.processes.program import importing
@@ -31,13 +32,6 @@ from gvm_stream.runner.run import check_address
 from gvm_stream.runner.setup.decisions import decide
 from gvm_stream.runner.setup.draft import Draft
 from gvm_stream.wording import PYTHON_CALL
-
-METHOD = (
-    *("allocation.", "sampling.", "learner.advantage", "learner.loss", "learner.aggregate", "learner.kl_"),
-    *("learner.lr", "learner.schedule", "learner.warmup_steps", "learner.mini_batches", "learner.merge_mini_batches"),
-    *("learner.max_grad_norm", "eval.greedy"),
-)
-"""Prefixes of the keys that say how a run learns, and not how it fits on a machine."""
 
 
 def new_config(keys: Mapping[str, object], inputs: InputFiles, notes: list[str]) -> Config:
@@ -60,13 +54,12 @@ def resumed_config(keys: Mapping[str, object], match: Match, inputs: InputFiles,
         named = tuple(key for key in stored if any(f"{one}.".startswith(f"{key}.") for one in (*before, *keys)))
         decided = {key: value for key, value in stored.items() if key.startswith(FIXED) and key not in named}
         kept = {key: stored[key] for key in ("learner.lora_rank", "data.images")}  # whatever would fit here
-        flat = with_options(stored)
-        form = stored_form(flat, read_origins(folder, flat))
-        recipe = {"run.recipe": name} if (name := form or stored["run.recipe"]) else {}
+        name = str(stored["run.recipe"])
+        recipe = {"run.recipe": name if name in RECIPES else ""}
         new_config({**kept, **kept_evaluation(stored, before), **keys, **recipe}, inputs, notes)
         config = load_config(inputs.folder / "run.toml", Overrides(decided | files, PYTHON_CALL))
         config = _keeping_method(stored, config, keys, kept | _last_keys(keys, before, match.changed) | recipe, inputs)
-        return _with_recipe(config, str(stored["run.recipe"])) if form else config
+        return _with_recipe(config, name)
     usual = {**defaults(), **implied_keys(keys)}
     reset = {key: usual[key] for key in (*LENGTH, *before) if key.startswith(INCIDENTAL) and key in usual}
     return load_config(folder, Overrides({**reset, **keys, **files}, PYTHON_CALL))
@@ -99,7 +92,7 @@ def _keeping_method(
 ) -> Config:
     """Return `config`, which is decided for `keys`, with the `stored` method as far as it does not follow from the
     changes since the keys of the `last` call."""
-    values = with_options(dotted(msgspec.json.decode(written(config, for_all_hosts=True))))
+    values = with_options(values_for_all_hosts(config))
     old, after = _method(stored), _method(values)
     if old == after:
         return config

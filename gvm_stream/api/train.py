@@ -25,7 +25,6 @@ from gvm_stream.api.calls import (
     in_folder,
     unfinished_run,
 )
-from gvm_stream.api.earlier_runs import earlier_run
 from gvm_stream.api.findings import print_notes
 from gvm_stream.api.inputs import Data, Reward
 from gvm_stream.api.script_check import script_check
@@ -43,6 +42,7 @@ from gvm_stream.errors import ConfigError, DataError, GvmStreamError
 from gvm_stream.files import checkpoint_folders
 from gvm_stream.fingerprints.run import FINGERPRINTS
 from gvm_stream.heldout_scores import heldout_changes, measure_of, only_sampled_rose
+from gvm_stream.migrate.calls import VERSION, as_recorded
 from gvm_stream.processes.attempts import note_releases
 from gvm_stream.runner.fork_server import server_for
 from gvm_stream.runner.gpus.placement import openmp_for
@@ -241,7 +241,7 @@ def train(
         with staging_folder(Path(output_dir).absolute()) as staging:
             given = translate(arguments, staging)
             wanted = Path(given.output_dir or OUTPUT_DIR).absolute()
-            call, match = _own_run(given, wanted, staging)
+            call, match = _own_run(given, wanted)
             for argument, path in given.named.items():
                 require_continuation(argument, path, match.folder if match else None)
             folder = match.folder if match else free_folder(wanted)
@@ -262,16 +262,19 @@ def train(
     return result
 
 
-def _own_run(given: Translated, wanted: Path, staging: Path) -> tuple[CallRecord, Match | None]:
-    """Return the record of a call, and the run that it resumes. For a run of an earlier release, `given` gets the keys
-    which that release has made of the call."""
-    call = call_of(given.keys, given.code, wanted)
+def _own_run(given: Translated, wanted: Path) -> tuple[CallRecord, Match | None]:
+    """Return the record of a call, and the run that it resumes. That run's translation of the call wins in `given`."""
+    call = call_of(given.keys, given.code, wanted, given.own)
     if not given.resume:
         given.notes += unfinished_run(call, given.keys, wanted).splitlines()
         return call, None
-    if earlier := earlier_run(given, call, wanted, staging):
-        return earlier
-    return call, find_run(call, given.keys, wanted, given.checkpoint)
+    match = find_run(call, given.keys, wanted, given.checkpoint)
+    if match and (before := match.before) and before.version < VERSION:
+        given.keys = as_recorded(given.keys, before.keys, given.own)
+        call = msgspec.structs.replace(
+            call, keys=as_recorded(call.keys, before.keys, given.own), version=before.version
+        )
+    return call, match
 
 
 def _check_output_dir(output_dir: object) -> None:

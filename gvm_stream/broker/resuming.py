@@ -30,6 +30,7 @@ from gvm_stream.fingerprints.run import (
 )
 from gvm_stream.images.ids import image_ids
 from gvm_stream.images.store import IMAGES, ImageStore
+from gvm_stream.migrate.config import migrated
 from gvm_stream.wording import COMMAND_LINE, Wording
 
 log = logging.getLogger(__name__)
@@ -72,11 +73,11 @@ rewards and the content of the checkpoints depend on them. All other values may 
 
 
 def read_config(path: Path, run: Path | None = None) -> Config | None:
-    """Return the configuration in a config.json, or None if it is missing or was written by another version.
-    `run` is the run directory, if the file is not at its top."""
+    """Return the configuration in a config.json, or None if it is missing or is not that of a run.
+    `run` is the run directory, if the file is not at its top. Raise ConfigError for the file of a newer version."""
     with suppress(OSError, msgspec.DecodeError):
         stored = referenced(msgspec.json.decode(path.read_bytes(), type=dict[str, Any]))
-        return msgspec.convert(with_own_inputs(stored, run or path.parent), Config)
+        return msgspec.convert(with_own_inputs(migrated(stored, path), run or path.parent), Config)
     return None
 
 

@@ -7,6 +7,10 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
+GROUP, OPTIONS, TARGET = "allocation.rollouts_per_prompt", "allocation.options", "allocation.variance_target"
+LARGER_GROUP = 4
+"""Mean group size of a recipe where a group is its own baseline, or sizes are to differ."""
+
 
 class AllocationSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     policy: Annotated[

@@ -9,11 +9,13 @@ from typing import Any, get_args, get_type_hints
 import msgspec
 
 from gvm_stream.config import BUDGETS, UNLIMITED_STEPS, Config, ModelSection
-from gvm_stream.config.recipes import recipe_keys
+from gvm_stream.config.recipes import DEFAULT_RECIPE, recipe_keys
 from gvm_stream.config.variance_target import target_keys
 
 REWARD_KEYS = tuple(f"verifier.{name}" for name in ("kind", "weights", "function", "judge", "reward_model"))
 """Beginnings of the keys that name a reward. Without any, the reward of an agent is what it returns."""
+OF_NEW_RUN = {"run.recipe": DEFAULT_RECIPE, "learner.lr": "auto", "learner.device": "auto", "producer.device": "auto"}
+"""Defaults that stand for a choice. A section that is made by itself has a plain value there."""
 
 
 def dotted(raw: Mapping[str, Any], section: type[msgspec.Struct] = Config) -> dict[str, Any]:
@@ -47,7 +49,7 @@ def defaults() -> Mapping[str, Any]:
     """Return the default of every key as JSON has it, and an empty `model.path`."""
     sections = {field.name: field.default for field in msgspec.structs.fields(Config)}
     sections["model"] = ModelSection(path="")
-    return dotted(msgspec.json.decode(msgspec.json.encode(sections)))
+    return dotted(msgspec.json.decode(msgspec.json.encode(sections))) | OF_NEW_RUN
 
 
 @functools.cache
@@ -67,6 +69,10 @@ def implied_keys(given: Mapping[str, Any]) -> dict[str, Any]:
     keys |= target_keys({**keys, **given})
     if any(given.get(f"run.{key}") for key in BUDGETS):
         keys["run.steps"] = UNLIMITED_STEPS
+    if given.get("learner.lr", "auto") == "auto" and _has_end({**keys, **given}):
+        keys["learner.schedule"] = "linear"  # at a constant rate, the noise of the last steps stays in the model
+    if given.get("producer.engine_options"):
+        keys["producer.engine"] = "vllm"
     if given.get("eval.temperature", "auto") == "auto":
         keys["eval.greedy"] = True
     if "eval.prompts" not in given:
@@ -74,6 +80,12 @@ def implied_keys(given: Mapping[str, Any]) -> dict[str, Any]:
     if given.get("environment.agent") and not any(key.startswith(REWARD_KEYS) for key in given):
         keys["verifier.kind"] = "agent"
     return keys
+
+
+def _has_end(keys: Mapping[str, Any]) -> bool:
+    """Return whether a run has a length towards whose end its learning rate can decay."""
+    budgets = (keys.get(f"run.{key}") for key in ("epochs", "max_seconds", "max_generated_tokens"))
+    return keys.get("run.steps") != UNLIMITED_STEPS or any(budgets)
 
 
 def own_keys(values: Mapping[str, Any]) -> dict[str, Any]:

@@ -29,15 +29,15 @@ class EvalSection(Section, frozen=True, kw_only=True, forbid_unknown_fields=True
     greedy: Annotated[
         bool,
         Meta(
-            description="Whether the evaluations before and after training also decode each prompt greedily. A new run "
-            "has true unless eval.temperature is set."
+            description="Whether the evaluations before and after training also decode each prompt greedily. The default "
+            "is false if you set eval.temperature."
         ),
     ] = False
     fit_to_time: Annotated[
         bool,
         Meta(
             description="Whether evaluations take fewer than eval.prompts if their measured time would exceed a "
-            "quarter of run.max_seconds. A new run has true unless you set eval.prompts."
+            "quarter of run.max_seconds. The default is false if you set eval.prompts."
         ),
     ] = False
     top_p: Annotated[

@@ -9,6 +9,7 @@ import os
 import re
 import tomllib
 from collections.abc import Mapping
+from contextlib import suppress
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -16,29 +17,28 @@ from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
-from gvm_stream.config import Config, step_budget
+from gvm_stream.config import Config
 from gvm_stream.config.credentials import referenced, require_no_secrets
-from gvm_stream.config.dotted_keys import defaults, dotted, implied_keys, merged, nested, values_of
+from gvm_stream.config.dotted_keys import OF_NEW_RUN, dotted, implied_keys, merged, nested, values_of
+from gvm_stream.config.engine import ENGINE, prefers_vllm
 from gvm_stream.config.error_messages import MAX_UNKNOWN, not_finite, unknown_keys, validation_message
-from gvm_stream.config.judges import OPENAI_KEY
 from gvm_stream.config.limits import MAX_BYTES, TOO_DEEP, check_limits, from_toml
 from gvm_stream.config.origins import KeyOrigin, Origins, read_origins, write_origins
 from gvm_stream.config.overrides import AnyOverrides, Overrides
 from gvm_stream.config.printing import shortened, toml_value
-from gvm_stream.config.recipe_forms import CURRENT_FORM, GROUP, PLANNED_FORM, TARGET, form_of
-from gvm_stream.config.recipes import check_recipe, recipe_keys
-from gvm_stream.config.resolve import origins_of, resume, stored_form, with_options
+from gvm_stream.config.recipes import DEFAULT_RECIPE, check_recipe, recipe_keys
+from gvm_stream.config.resolve import METHOD, origins_of, resume, stored_method, with_options
 from gvm_stream.config.sizes import check_batch_size, check_sizes
 from gvm_stream.config.verifier import with_function_files
 from gvm_stream.errors import ConfigError
 from gvm_stream.files import read_limited, with_own_inputs
+from gvm_stream.migrate.config import FORMAT, is_of_run, migrated
 from gvm_stream.models.tokens import read_template
 
 log = logging.getLogger(__name__)
 S = TypeVar("S", bound=msgspec.Struct)
 
 LEARNER_CLASSES = ("advantage", "loss", "demonstrations", "optimizer")
-JUDGE_KEY = "verifier.judge.api_key_env"
 
 
 class Resolved(NamedTuple):
@@ -86,44 +86,51 @@ def resolve_config(path: str | os.PathLike[str], overrides: AnyOverrides = ()) -
         return resolve_config(path / "config.json", Overrides({"run.dir": str(path), **given.values}, given.wording))
     raw, typed = _read(path), dotted(given.apply({}))
     raw = with_own_inputs(raw, path.parent) if path.suffix == ".json" else raw
-    values = with_options(dotted(raw))
-    if of_run := path.suffix == ".json" and len(values) > len(defaults()) / 2:  # a run writes every key
+    if of_run := path.suffix == ".json" and is_of_run(raw):
+        values = with_options(dotted(migrated(raw, path)))
         require_no_secrets(typed, partial(given.place, file=str(path)), stored=values)
-        recorded = read_origins(path.parent, values)
-        if _has_former_judge_key(values, recorded):
-            values[JUDGE_KEY] = ""
-        raw, origins = resume(values, recorded, given)
+        raw, origins = resume(values, read_origins(path.parent, values), given)
     else:
-        origins = origins_of(with_options(dotted(given.apply(raw))), KeyOrigin.FILE)
+        values = with_options(dotted(raw))
+        origins = origins_of(with_options(dotted(raw := given.apply(raw))), KeyOrigin.FILE)
         origins |= dict.fromkeys(with_options(typed), KeyOrigin.OVERRIDE)
-    config = _resolve_paths(parse_config(raw, str(path), given, with_recipe=not of_run), path.parent)
+        origins |= {ENGINE: KeyOrigin.HOST} if origins[ENGINE] is KeyOrigin.DEFAULT else {}
+
+    def parsed(keys: dict[str, Any]) -> Config:
+        return _resolve_paths(
+            parse_config(merged(raw, nested(keys)), str(path), given, with_recipe=not of_run), path.parent
+        )
+
+    of_host = origins.get(ENGINE) is KeyOrigin.HOST
+    config = parsed({ENGINE: "transformers"} if of_host else {})
+    if of_host and prefers_vllm(config):
+        with suppress(ConfigError):  # a key that vLLM cannot work with
+            config = parsed({ENGINE: "vllm"})
     if len(written(config)) > MAX_BYTES:
         raise ConfigError(f"{path} with its overrides and chat template is larger than {MAX_BYTES >> 20} MiB as JSON")
     if "run.recipe" in typed and config.run.recipe != values.get("run.recipe"):
         own = {key: value for key, value in with_options(dotted(raw)).items() if origins[key].is_given}
         _warn_of_hidden_keys(dotted(nested(own)), typed, path)
-    if not of_run:
-        _warn_of_other_form(dotted(raw), config, path)
     return Resolved(config, origins)
 
 
-def _has_former_judge_key(values: Mapping[str, Any], origins: Origins) -> bool:
-    """Return whether a stored run names OpenAI's variable only because that was the default for every host."""
-    is_earlier = "verifier.http.api_key_env" not in values
-    return is_earlier and values.get(JUDGE_KEY) == OPENAI_KEY and not origins.get(JUDGE_KEY, KeyOrigin.DEFAULT).is_given
-
-
 def resolve_joining(path: Path, overrides: AnyOverrides = ()) -> Resolved:
-    """Return `resolve_config` for a process that continues the run in its `run.dir`. In a file, `recommended` then
-    stands for the form that this run has."""
+    """Return `resolve_config` for a process that continues the run in its `run.dir`. What a file leaves open of the
+    method stays as that run has it."""
     resolved, given = resolve_config(path, overrides), Overrides.of(overrides)
-    stored = Path(resolved.config.run.dir, "config.json")
-    if resolved.config.run.recipe == "recommended" and path.suffix == ".toml" and os.path.isfile(stored):
-        values = with_options(dotted(_read(stored)))
-        of_file = CURRENT_FORM if resolved.config.allocation.policy == "adaptive" else PLANNED_FORM
-        if (form := stored_form(values, read_origins(stored.parent, values))) not in ("", of_file):
-            return resolve_config(path, Overrides({**given.values, "run.recipe": form}, given.wording))
-    return resolved
+    file = Path(resolved.config.run.dir, "config.json")
+    if path.suffix != ".toml" or not (os.path.isfile(file) and is_of_run(raw := _read(file))):
+        return resolved
+    stored, now = with_options(dotted(migrated(raw, file))), with_options(values_of(resolved.config))
+    kept = stored_method(stored, read_origins(file.parent, stored), with_options(dotted(given.apply(_read(path)))))
+    if all(now.get(key) == value for key, value in kept.items()):
+        return resolved
+    origins = resolved.origins
+    left_open = {key for key, origin in origins.items() if key.startswith(METHOD) and not origin.is_given}
+    values = with_options(values_for_all_hosts(resolved.config))
+    own = {key: value for key, value in values.items() if key not in left_open}
+    config = parse_config(nested(own | kept), str(path), with_recipe=False)
+    return Resolved(config, origins | dict.fromkeys(kept.keys() - own.keys(), KeyOrigin.DEFAULT))
 
 
 def _read(path: Path) -> dict[str, Any]:
@@ -156,8 +163,8 @@ def parse_config(raw: dict[str, Any], source: str, overrides: AnyOverrides = (),
         raw: The keys, in one dict for each section.
         source: The name of `raw` in error messages.
         overrides: Overrides that have been applied to `raw` already. Errors about their keys name them as the place.
-        with_recipe: Whether `run.recipe` fills in keys. It is False for a stored run, which keeps its keys whatever
-            its recipe has become.
+        with_recipe: Whether the recipe and the other choices of a new run fill in keys. It is False for a stored run,
+            which keeps its keys whatever its recipe has become.
 
     Returns:
         The frozen configuration. Its paths are as given.
@@ -180,11 +187,11 @@ def parse_config(raw: dict[str, Any], source: str, overrides: AnyOverrides = (),
     explicit = dotted(raw)
     new = with_options(explicit if with_recipe else dotted(given.apply({})))
     check_sizes(new, place)
-    check_recipe(explicit.get("run.recipe"), place("run.recipe"))
-    implying = explicit if with_recipe else explicit | {"run.recipe": ""}
-    recipe = recipe_keys(implying)
-    implied = implied_keys(implying) | ({} if with_recipe else {"eval.greedy": False, "eval.fit_to_time": False})
-    raw = merged(copy.deepcopy(nested(implied)), raw)
+    name = explicit.get("run.recipe", DEFAULT_RECIPE)
+    check_recipe(name if with_recipe else new.get("run.recipe"), place("run.recipe"))
+    recipe = recipe_keys(explicit) if with_recipe else {}
+    if with_recipe:
+        raw = merged(copy.deepcopy(nested(OF_NEW_RUN | implied_keys(explicit))), raw)
     try:
         config = msgspec.convert(raw, Config)
     except msgspec.ValidationError as error:
@@ -192,7 +199,7 @@ def parse_config(raw: dict[str, Any], source: str, overrides: AnyOverrides = (),
         named = {key for key in recipe.keys() - explicit if re.search(rf"\b{key.rpartition('.')[2]} = ", sentence)}
         if named:
             keys = " and ".join(sorted(named))
-            sentence += f' (run.recipe = "{explicit["run.recipe"]}" sets {keys})'
+            sentence += f' (run.recipe = "{name}" sets {keys})'
         raise ConfigError(sentence) from None
     if any(key.startswith("allocation.") for key in new):
         check_batch_size(config.allocation, given.wording.source(source))
@@ -210,34 +217,15 @@ def _warn_of_hidden_keys(given: Mapping[str, Any], typed: Mapping[str, Any], pat
         log.warning('%s has keys that win over run.recipe = "%s": %s', path, given["run.recipe"], ", ".join(hidden))
 
 
-def _warn_of_other_form(given: Mapping[str, Any], config: Config, path: Path) -> None:
-    """Say if the number of prompts or the learning rate in a file meant something else under a former form."""
-    if config.run.recipe != "recommended":
-        return
-    form, changes = form_of(given), []
-    if (prompts := given.get("allocation.prompts_per_step")) and not given.keys() & {GROUP, TARGET}:
-        now, names = step_budget(config.allocation), (PLANNED_FORM, "recommended-3")
-        before = {name: prompts * recipe_keys({**given, "run.recipe": name})[GROUP] for name in names}
-        if name := next((name for name in names if before[name] != now), ""):
-            changes.append(
-                f'allocation.prompts_per_step = {prompts} makes batches of {now} rollouts, where "{name}" made '
-                f"{before[name]}"
-            )
-    if form == CURRENT_FORM and given.get("learner.lr", "auto") != "auto" and "learner.mini_batches" not in given:
-        changes.append(f'learner.lr = {config.learner.lr:g} gets twice the optimiser steps of "{PLANNED_FORM}"')
-    if changes:
-        log.warning(
-            '%s: "recommended" now stands for "%s", in which %s; set run.recipe to the form that you mean',
-            *(path, form, ", and ".join(changes)),
-        )
+def values_for_all_hosts(config: Config) -> dict[str, Any]:
+    """Return the values of all keys, with `auto` where they depend on the host."""
+    return values_of(config) | dict.fromkeys(config.by_host, "auto")
 
 
 def written(config: Config, *, for_all_hosts: bool = False) -> bytes:
     """Return the content of config.json for `config`. `for_all_hosts` keeps `auto` where it depends on the host."""
-    values = msgspec.to_builtins(config)
-    for section, name in (key.split(".") for key in config.by_host if for_all_hosts):
-        values[section][name] = "auto"
-    return msgspec.json.format(msgspec.json.encode(values))
+    values = values_for_all_hosts(config) if for_all_hosts else values_of(config)
+    return msgspec.json.format(msgspec.json.encode({"format": FORMAT, **nested(values)}))
 
 
 def _resolve_paths(config: Config, folder: Path) -> Config:

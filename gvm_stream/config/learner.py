@@ -183,7 +183,7 @@ class LearnerSection(msgspec.Struct, frozen=True, dict=True, kw_only=True, forbi
         Annotated[float, Meta(gt=0)] | Literal["auto"],
         Meta(
             description="Learning rate of AdamW, or of the optimiser given as module:Class. auto: the learner measures "
-            "it, from how far its updates move the policy; `train` and `init` choose that."
+            "it, from how far its updates move the policy."
         ),
     ] = 1e-6
     muon_lr: Annotated[

@@ -16,7 +16,8 @@ class ProducerSection(Section, frozen=True, dict=True, kw_only=True, forbid_unkn
         Meta(
             pattern="^(transformers|vllm|vllm-server|.+:.+)$",
             description="Inference engine: transformers, vLLM in the producer's process, external `vllm serve` "
-            "processes, or a class of your own as module:Class.",
+            "processes, or a class of your own as module:Class. If a file names none, each host takes vLLM where "
+            "that is installed and faster.",
         ),
     ] = "transformers"
     engine_options: Annotated[

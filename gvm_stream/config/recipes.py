@@ -8,18 +8,20 @@ from __future__ import annotations
 
 import difflib
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-from gvm_stream.config import AllocationSection, SamplingSection
-from gvm_stream.config.recipe_forms import CURRENT_FORM, RECOMMENDED_FORMS, fitted, form_of
-from gvm_stream.config.variance_target import TARGET, under_target
+from gvm_stream.config import AllocationSection, SamplingSection, elimination_recipe, recommended
+from gvm_stream.config.allocation import TARGET
+from gvm_stream.config.variance_target import under_target
 from gvm_stream.errors import ConfigError
 
 
 class Recipe(NamedTuple):
     description: str
     keys: Mapping[str, Any]
+    fitted: Callable[[Mapping[str, Any]], dict[str, Any]] | None = None
+    """Returns the keys as they go with the given ones, if that changes them."""
 
 
 _RAFT_PP = {
@@ -38,9 +40,10 @@ _ONE_ROLLOUT = {
 }
 _SMALL_STEPS = {"learner.aggregate": "token_mean", "learner.mini_batches": 8}
 
+DEFAULT_RECIPE = "recommended"
 RECIPES = {
-    "recommended": Recipe(*RECOMMENDED_FORMS[CURRENT_FORM]),
-    **{name: Recipe(*form) for name, form in RECOMMENDED_FORMS.items()},
+    **dict.fromkeys(recommended.NAMES, Recipe(recommended.DESCRIPTION, recommended.KEYS, recommended.fitted)),
+    elimination_recipe.NAME: Recipe(elimination_recipe.DESCRIPTION, elimination_recipe.KEYS, elimination_recipe.fitted),
     "single": Recipe(
         "one rollout per prompt, few for solved and hopeless prompts, and many small steps on the accepted ones",
         {
@@ -152,25 +155,27 @@ def check_recipe(name: object, place: str) -> None:
 
 
 def recipe_keys(given: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the keys of the recipe that `given` names, as they go with the other keys in `given`, whose values need
-    not be valid."""
-    name = form_of(given) if given.get("run.recipe") == "recommended" else given.get("run.recipe")
+    """Return the keys of the recipe that `given` names, or of the default one, as they go with the other keys in
+    `given`, whose values need not be valid."""
+    name = given.get("run.recipe", DEFAULT_RECIPE)
     if not isinstance(name, str) or name not in RECIPES:
         return {}
-    keys = dict(RECIPES[name].keys)
+    recipe = RECIPES[name]
+    keys = recipe.fitted(given) if recipe.fitted else dict(recipe.keys)
     if given.get("environment.id"):  # it judges its rollouts itself
         keys = {key: value for key, value in keys.items() if not key.startswith("verifier.")}
     length = given.get("sampling.max_tokens", SamplingSection().max_tokens)
     in_evaluations = given.get("eval.max_tokens") or length
     if "verifier.overlong.mode" in keys and isinstance(length, int) and isinstance(in_evaluations, int):
         keys["verifier.overlong.buffer_tokens"] = max(1, min(length // OVERLONG_PARTS, in_evaluations))
-    keys |= _room_for_groups(keys, given)
+    keys |= _room_for_groups(recipe.keys, given)
     options = given.get("allocation.options")
     by_reward = isinstance(options, dict) and options.get("metric") == "reward"
     if name == "dapo" and (by_reward or given.get("allocation.policy", name) != name):
         del keys["learner.advantage_options"]
-    if name in RECOMMENDED_FORMS:
-        keys = fitted(name, keys, given)
+    prompts = given.get("allocation.prompts_per_step")
+    if isinstance(prompts, int) and 0 < prompts < keys.get("learner.mini_batches", 1):
+        keys["learner.mini_batches"] = prompts
     keys = under_target(keys, {**given, "run.recipe": name})
     replaced = {key for key, value in keys.items() if given.get(key, value) != value}
     return {key: value for key, value in keys.items() if BELONGS_TO.get(key) not in replaced}

@@ -14,23 +14,23 @@ from typing import Any
 from gvm_stream.config.dotted_keys import defaults, dotted, implied_keys, merged, nested
 from gvm_stream.config.origins import KeyOrigin, Origins
 from gvm_stream.config.overrides import Overrides
-from gvm_stream.config.recipe_forms import GROUP, RECOMMENDED_FORMS
 from gvm_stream.config.recipes import BELONGS_TO, recipe_keys
 
 Keys = dict[str, Any]
 OPTIONS = ("allocation.options", "learner.advantage_options", "learner.loss_options")
 OF_HOST = ("model.dtype", "learner.device", "producer.device")
-RECIPE = "run.recipe"
-OF_RECIPE = (
-    *("allocation.policy", "allocation.options", "allocation.cost", "allocation.min_rollouts", GROUP),
-    *("learner.advantage", "learner.aggregate", "learner.mini_batches"),
+RECIPE, SCHEDULE = "run.recipe", "learner.schedule"
+METHOD = (
+    *("allocation.", "sampling.", "learner.advantage", "learner.loss", "learner.aggregate", "learner.kl_"),
+    *("learner.lr", "learner.schedule", "learner.warmup_steps", "learner.mini_batches", "learner.merge_mini_batches"),
+    *("learner.max_grad_norm", "eval.greedy"),
 )
-"""Prefixes of the keys in which the forms of `recommended` differ."""
+"""Prefixes of the keys that say how a run learns, and not how it fits on a machine."""
 BY_LENGTH = (
     "allocation.options.cost_power",
     *(f"learner.advantage_options.{name}" for name in ("threshold", "replay")),
 )
-"""Options that `recommended` sets by `sampling.max_tokens` and the group size. A stored run keeps their values."""
+"""Options that `recommended-4` sets by `sampling.max_tokens` and the group size. A stored run keeps their values."""
 
 
 def with_options(values: Mapping[str, Any]) -> Keys:
@@ -42,33 +42,14 @@ def with_options(values: Mapping[str, Any]) -> Keys:
     return found
 
 
-def _implied(given: Keys, form: str = "") -> Keys:
-    """Return the value that each key has unless it is given. `recommended` stands for this `form`, if there is one."""
-    return with_options({**defaults(), **implied_keys(dotted(nested(_in_form(given, form))))})
+def _implied(given: Keys) -> Keys:
+    """Return the value that each key has unless it is given."""
+    return with_options({**defaults(), **implied_keys(dotted(nested(given)))})
 
 
-def _in_form(given: Keys, form: str) -> Keys:
-    return given | {RECIPE: form} if form and given.get(RECIPE) == "recommended" else given
-
-
-def stored_form(stored: Keys, recorded: Origins) -> str:
-    """Return the form of `recommended` that a stored run has; an empty string for another recipe. A run that was
-    stored under the plain name has the form that explains most of its keys."""
-    if (name := stored.get(RECIPE)) != "recommended":
-        return name if name in RECOMMENDED_FORMS else ""
-
-    def unexplained(form: str) -> int:
-        given = _given(stored, recorded, form)
-        implied = _implied(given, form)
-        keys = [key for key in stored | implied if key.startswith(OF_RECIPE)]
-        return sum(key in given or stored.get(key) != implied.get(key) for key in keys)
-
-    return min(RECOMMENDED_FORMS, key=unexplained)
-
-
-def origins_of(given: Keys, origin: KeyOrigin, form: str = "") -> Origins:
+def origins_of(given: Keys, origin: KeyOrigin) -> Origins:
     """Return where the keys of a new run come from, if the given ones have this origin."""
-    tables = dotted(nested(_in_form(given, form)))
+    tables = dotted(nested(given))
     layers = {
         KeyOrigin.DEFAULT: with_options(defaults()),
         KeyOrigin.DERIVED: with_options(implied_keys(tables)),
@@ -82,18 +63,40 @@ def origins_of(given: Keys, origin: KeyOrigin, form: str = "") -> Origins:
 def resume(stored: Keys, recorded: Origins, overrides: Overrides) -> tuple[dict[str, Any], Origins]:
     """Return the tables with which a stored run continues under `overrides`, and where their keys come from."""
     origins = stored_origins(stored, recorded)
-    last = {key: value for key, value in stored.items() if origins[key].is_given}
+    last = {key: value for key, value in stored.items() if origins[key].is_given} | _recipe(stored)
     typed = with_options(dotted(overrides.apply({})))
     replaced = {table for table, owner in BELONGS_TO.items() if typed.get(owner) not in (None, stored.get(owner))}
     raw = overrides.apply(nested({key: value for key, value in last.items() if _table(key) not in replaced}))
+    raw = merged(raw, nested(_recipe(stored, typed)))
     given = with_options(dotted(raw))
-    if given.get(RECIPE) == "recommended" and str(stored.get(RECIPE)).startswith("recommended"):
-        given, raw = given | {RECIPE: stored[RECIPE]}, merged(raw, nested({RECIPE: stored[RECIPE]}))
-    form = stored_form(stored, recorded)
-    values = merge_stored(stored, _implied(last, form) | last, _implied(given, form) | given, given)
+    values = _continued(stored, last, given)
     kept = {key: origins[key] for key, value in stored.items() if values.get(key) == value and key not in typed}
     left_open = {key: value for key, value in values.items() if key not in given}
-    return merged(nested(left_open), raw), origins_of(given, KeyOrigin.OVERRIDE, form) | kept
+    return merged(nested(left_open), raw), origins_of(given, KeyOrigin.OVERRIDE) | kept
+
+
+def stored_method(stored: Keys, recorded: Origins, given: Keys) -> Keys:
+    """Return the recipe of a stored run, and its keys of the method that a file with the `given` ones leaves open."""
+    last = {
+        key: value for key, value in stored.items() if (recorded[key].is_given if key in recorded else key in given)
+    }
+    recipe = _recipe(stored, given)
+    values = _continued(stored, last | _recipe(stored), given | recipe)
+    return {key: value for key, value in values.items() if key.startswith(METHOD) and key not in given} | recipe
+
+
+def _recipe(stored: Keys, given: Keys | None = None) -> Keys:
+    """Return the recipe with which a run continues: its own, unless another is named."""
+    own, name = stored.get(RECIPE, ""), (given or {}).get(RECIPE)
+    same = name is None or (name == "recommended" and str(own).startswith(name))
+    return {RECIPE: own if same else name}
+
+
+def _continued(stored: Keys, last: Keys, given: Keys) -> Keys:
+    """Return the keys of a stored run that was given the `last` keys, and is now `given` these."""
+    values = merge_stored(stored, _implied(last) | last, _implied(given) | given, given)
+    keeps_schedule = SCHEDULE in stored and SCHEDULE not in last | given  # also under a new rate or budget
+    return values | ({SCHEDULE: stored[SCHEDULE]} if keeps_schedule else {})
 
 
 def merge_stored(stored: Keys, before: Keys, after: Keys, given: Collection[str] = ()) -> Keys:
@@ -116,18 +119,16 @@ def merge_stored(stored: Keys, before: Keys, after: Keys, given: Collection[str]
 
 
 def stored_origins(stored: Keys, recorded: Origins) -> Origins:
-    form = stored_form(stored, recorded)
-    found = origins_of(_given(stored, recorded, form), KeyOrigin.STORED, form)
+    found = origins_of(_given(stored, recorded), KeyOrigin.STORED)
     return dict.fromkeys(stored, KeyOrigin.DEFAULT) | found | recorded
 
 
-def _given(stored: Keys, recorded: Origins, form: str) -> Keys:
+def _given(stored: Keys, recorded: Origins) -> Keys:
     """Return the keys that a stored run was given. One without a record counts as given if nothing else explains it."""
     given = {key: value for key, value in stored.items() if key in recorded and recorded[key].is_given}
     unknown = {key: value for key, value in stored.items() if key not in recorded}
-    given |= {key: unknown[key] for key in ("run.recipe",) if unknown.get(key)}
     for _ in range(3):  # the first round finds the inputs, and the others leave out what follows from them
-        implied = _implied(given, form)
+        implied = _implied(given | _recipe(stored))
         given = {key: value for key, value in given.items() if key in recorded}
         given |= {key: value for key, value in unknown.items() if key not in implied or implied[key] != value}
     return given

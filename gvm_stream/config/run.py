@@ -66,7 +66,8 @@ class RunSection(Section, frozen=True, kw_only=True, forbid_unknown_fields=True)
     recipe: Annotated[
         str,
         Meta(
-            description="Name of a set of keys that belong together, such as grpo. Keys that are given explicitly win."
+            description="Name of a set of keys that belong together, such as grpo. Keys that are given explicitly win. "
+            "An empty name sets none, for a method that you put together yourself."
         ),
     ] = ""
     methods: Annotated[

@@ -7,16 +7,15 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from gvm_stream.config.allocation import AllocationSection
-from gvm_stream.config.recipe_forms import RECOMMENDED_FORMS
-from gvm_stream.config.recipe_forms import TARGET as TARGET
+from gvm_stream.config import elimination_recipe, recommended
+from gvm_stream.config.allocation import TARGET, AllocationSection
 
 if TYPE_CHECKING:
     from gvm_stream.config import Config
 
 UNBIASED = ("seq_sum", "seq_const")
 """The aggregates in which neither the size of a group nor the length of a response changes its weight."""
-ADAPTING_RECIPES = ("recommended", *RECOMMENDED_FORMS, "single", "rloo")
+ADAPTING_RECIPES = (*recommended.NAMES, elimination_recipe.NAME, "single", "rloo")
 """The recipes that take a target. The others would no longer be the methods that they are named for."""
 
 
@@ -66,14 +65,12 @@ def check_target(config: Config) -> None:
 
 def _conflicts(config: Config) -> Iterator[tuple[str, object, str]]:
     from gvm_stream.allocator.conflicts import target_conflicts
+    from gvm_stream.config.recipes import RECIPES
 
     allocation, learner = config.allocation, config.learner
-    if allocation.variance_target and config.run.recipe not in ("", *ADAPTING_RECIPES):
-        yield (
-            "run.recipe",
-            config.run.recipe,
-            '"recommended", "rloo" or none, which leave the group sizes to the target',
-        )
+    recipe = config.run.recipe
+    if allocation.variance_target and recipe in RECIPES and recipe not in ADAPTING_RECIPES:
+        yield "run.recipe", recipe, '"recommended" or "rloo", which leave the group sizes to the target'
     for name, value, expected in target_conflicts(msgspec.structs.asdict(allocation), allocation.rollouts_per_prompt):
         yield f"allocation.{name}", value, expected
     if learner.advantage != "allocated":

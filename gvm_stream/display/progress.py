@@ -16,6 +16,8 @@ from rich.live import Live
 
 from gvm_stream.broker.completions.text import ShownRollout, as_text, shortened
 from gvm_stream.config import BUDGETS, UNLIMITED_STEPS, Config, step_budget
+from gvm_stream.config.dotted_keys import values_of
+from gvm_stream.config.recommended import departure
 from gvm_stream.display import allocation, terminal
 from gvm_stream.display.completions import RecentCompletions, completions_table, spread
 from gvm_stream.display.reward_prints import RewardPrints
@@ -76,6 +78,8 @@ class Progress:
             f"run directory {folder}{f'  recipe {recipe}' * bool(recipe)}  allocation {policy}  {steps}batches of "
             f"{_batch_size(config)}{budgets}"
         )
+        if method := departure(values_of(config)):
+            self._console.print(f"method: {method}")
 
     def __enter__(self) -> Self:
         self._prints = RewardPrints(self._folder) if self._extra.prints else None

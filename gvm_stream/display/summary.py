@@ -9,6 +9,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from gvm_stream.broker.budgets import ALL_DONE
+from gvm_stream.config.dotted_keys import dotted
+from gvm_stream.config.recommended import departure
 from gvm_stream.display import allocation, terminal
 from gvm_stream.display.clipping import clipping_warning
 from gvm_stream.display.learning_rate import measured_rate, rate_warning
@@ -100,6 +102,8 @@ def _heldout(report: RunReport) -> Rows:
 
 
 def _warnings(report: RunReport) -> Rows:
+    if method := departure(dotted(report["config"])):
+        yield "method", method
     if (warning := rate_warning(report)) and warning not in report.get("harm", ""):
         yield "warning", warning
     if warning := clipping_warning(report):

@@ -58,7 +58,6 @@ class GRPOTrainer(AllocatingTrainer):
         model="Qwen/Qwen2.5-0.5B-Instruct",
         reward_funcs=correct,
         train_dataset=Dataset.from_list(rows),
-        allocation="adaptive",
     )
     trainer.train()
     ```
@@ -73,9 +72,8 @@ class GRPOTrainer(AllocatingTrainer):
         args: TRL's configuration. The default is TRL's, with 8 prompts for each process in a batch.
         train_dataset: The training rows. A stream is refused, because the allocator comes back to rows.
         *more: Further positional arguments of TRL's trainer.
-        allocation: `"adaptive"` for the adaptive rule, or the `Settings` of an allocator. With another policy, a prompt
-            gets groups of `num_generations`, so the budget and the limits must be multiples of that. None is `neyman`,
-            with two groups for a prompt on average.
+        allocation: The `Settings` of an allocator; None or `"adaptive"` for the adaptive rule. With another policy, a
+            prompt gets groups of `num_generations`, so the budget and the limits must be multiples of that.
         label_columns: Columns with categories, such as task or level. Learned estimates use them beside the text of the
             prompts.
         success: Name of the reward function that says whether a rollout is a success. With None, their names
@@ -103,7 +101,7 @@ class GRPOTrainer(AllocatingTrainer):
         trl_hooks.check_unsloth_variables()
         trl_hooks.warn_of_later_bases(type(self), AllocatingTrainer)
         allocation = named_settings(allocation)
-        args = args or default_args(model, allocation or Settings(min_rollouts=4))
+        args = args or default_args(model, allocation)
         settings, n = batch_settings(args, allocation), args.num_generations
         further = [*signature(super(AllocatingTrainer, self).__init__).parameters][4:]
         given = dict(zip(further, more, strict=False)) | options

@@ -162,8 +162,8 @@ class AsyncGRPOTrainer(trl.AsyncGRPOTrainer):
         reward_funcs: One or several reward functions, as in TRL.
         args: TRL's configuration. `num_generations` is the largest group size.
         *more: Further positional arguments of TRL's trainer.
-        allocation: `"adaptive"` for the adaptive rule, or the `Settings` of an allocator, whose budget is the mean
-            group size. Without `Settings`, that is half of `num_generations`. None is the policy `neyman`.
+        allocation: The `Settings` of an allocator, whose budget is the mean group size. None or `"adaptive"` is the
+            adaptive rule, with half of `num_generations`.
         label_columns: Columns with categories, such as task or level. Learned estimates use them beside the text of the
             prompts.
         success: Name of the reward function that says whether a rollout is a success. With None, their names

@@ -12,21 +12,27 @@ from msgspec import structs
 from trl.trainer.utils import get_config_model_id
 
 from gvm_stream.allocator import Rollouts, Settings
+from gvm_stream.allocator.fixed_groups import idle_in_fixed_groups
 from gvm_stream.allocator.settings import is_given, needing_outcomes
 
 OF_BATCH = "allocation/rollouts", "allocation/token_share"
 """Metrics of the newest batch. The others are of the whole run so far."""
 
 
-def named_settings(allocation: Settings | str | None) -> Settings | None:
+def named_settings(allocation: Settings | str | None) -> Settings:
     """Return the settings that `allocation` stands for. Raise ValueError if one of them has no effect in TRL."""
-    for problem in needing_outcomes(allocation) if isinstance(allocation, Settings) else ():
-        raise ValueError(f"allocation.{problem}")
-    if allocation is None or isinstance(allocation, Settings):
-        return allocation
-    if allocation != "adaptive":
+    if allocation in (None, "adaptive"):
+        return Settings()
+    if not isinstance(allocation, Settings):
         raise ValueError(f'allocation = {allocation!r:.60}, expected "adaptive" or a gvm_stream.allocator.Settings')
-    return Settings(policy=allocation)
+    for problem in needing_outcomes(allocation):
+        raise ValueError(f"allocation.{problem}")
+    if allocation.capabilities.draws_prompts and allocation.capabilities.picks_prompts:
+        raise ValueError(
+            f"allocation.policy = {allocation.policy!r} draws its prompts, so its `select` has no effect; expected a "
+            "class without that method"
+        )
+    return allocation
 
 
 def default_args(model: Any, settings: Settings) -> trl.GRPOConfig:
@@ -39,13 +45,12 @@ def default_args(model: Any, settings: Settings) -> trl.GRPOConfig:
     )
 
 
-def batch_settings(args: trl.GRPOConfig, allocation: Settings | None) -> Settings:
+def batch_settings(args: trl.GRPOConfig, given: Settings) -> Settings:
     """Return the settings for TRL's generation batch. Raise ValueError for options that do not fit together."""
     n = args.num_generations
     for name in ("tp_size", "cp_size", "sp_size"):
         if (size := getattr(getattr(args, "parallelism_config", None), name, 1)) > 1:
             raise ValueError(f"parallelism_config.{name} = {size}, expected 1: every process samples other rows")
-    given = allocation or Settings(budget=Rollouts(rollouts=2 * n), min_rollouts=n, max_rollouts=8 * n)
     settings = _for_batch(given, args) if given.capabilities.meets_target else _for_groups(given, n)
     prompts, rest = divmod(args.generation_batch_size, settings.budget.rollouts)
     if settings.capabilities.meets_target:
@@ -75,6 +80,8 @@ def batch_settings(args: trl.GRPOConfig, allocation: Settings | None) -> Setting
     for name in ("prompts_per_step", "max_lag"):
         if is_given(given, name) and (value := getattr(given, name)) != getattr(planned, name):
             raise ValueError(f"allocation.{name} = {value} has no effect: leave it out, as GRPOConfig sets the batches")
+    for problem in idle_in_fixed_groups(planned):
+        raise ValueError(f"{problem}; expected another allocation.policy")
     return planned
 
 
@@ -115,7 +122,12 @@ def _for_batch(settings: Settings, args: trl.GRPOConfig) -> Settings:
 
 def async_settings(allocation: Settings | str | None, num_generations: int) -> Settings:
     """Return the settings for the asynchronous trainer, whose groups have at most `num_generations` rollouts."""
-    settings, largest = named_settings(allocation) or Settings(), num_generations
+    settings, largest = named_settings(allocation), num_generations
+    if is_given(settings, "prompts_per_step") or settings.max_lag != Settings().max_lag or settings.steps:
+        raise ValueError(
+            "allocation.prompts_per_step, max_lag and steps have no effect: leave them out, as AsyncGRPOConfig sets "
+            "the batches"
+        )
     if is_given(settings, "max_rollouts"):
         largest = min(largest, settings.max_rollouts)
     budget = settings.budget

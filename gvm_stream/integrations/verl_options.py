@@ -26,7 +26,7 @@ def read_options(config: Any) -> tuple[Settings, Success]:
     part, mean = chosen.pop("success", None), config.actor_rollout_ref.rollout.n
     if unknown := chosen.keys() - set(Settings.__struct_fields__):
         raise ValueError(f"{KWARGS} has no {', '.join(sorted(unknown))}")
-    used = {"shadow_uniform"} if chosen.get("policy") == "adaptive" else set()
+    used = {"shadow_uniform"} if chosen.get("policy", "adaptive") == "adaptive" else set()
     for name in sorted(chosen.keys() & LEFT_TO_VERL - used):
         warnings.warn(f"{KWARGS}.{name} = {chosen[name]} has no effect: verl plans the steps", stacklevel=1)
     if mean >= MAX_ROLLOUTS:  # the default would let no group be larger than the mean

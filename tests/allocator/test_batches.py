@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from gvm_stream.allocator import BatchAllocator, Log, OnlineAllocator, Rollouts, Settings, Tokens
 from tests.support.effort import effort
 
-EIGHT = Settings(budget=Rollouts(rollouts=8))
+EIGHT = Settings(policy="neyman", budget=Rollouts(rollouts=8))
 RATE = {f"prompt-{i}": i / 40 for i in range(41)}
 
 
@@ -168,7 +168,7 @@ def test_what_it_cannot_do_is_reported_at_once() -> None:
     with pytest.raises(ValueError, match="'vade' decides more than the sizes of groups: use OnlineAllocator"):
         BatchAllocator(Settings(policy="vade"), seed=0)
     with pytest.raises(ValueError, match=r"retire_alpha = 0.1"):
-        BatchAllocator(Settings(retire_alpha=0.1), seed=0)
+        BatchAllocator(Settings(policy="neyman", retire_alpha=0.1), seed=0)
     allocator = BatchAllocator(EIGHT, seed=0)
     with pytest.raises(ValueError, match="total = 3: 2 prompts get from 4 to 64 rollouts"):
         allocator.sizes(["a", "b"], total=3)
@@ -177,7 +177,7 @@ def test_what_it_cannot_do_is_reported_at_once() -> None:
 
 
 def test_a_budget_in_tokens_gives_long_responses_fewer_rollouts() -> None:
-    allocator = BatchAllocator(Settings(budget=Tokens(rollouts=8, tokens=800)), seed=0)
+    allocator = BatchAllocator(Settings(policy="neyman", budget=Tokens(rollouts=8, tokens=800)), seed=0)
     for _ in range(10):
         allocator.commit(["short"] * 8 + ["long"] * 8, [1, 0] * 8, [20] * 8 + [180] * 8)
     short, long = allocator.sizes(["short", "long"])

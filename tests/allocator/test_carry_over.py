@@ -131,4 +131,4 @@ def test_it_is_refused_where_it_can_have_no_effect():
     with pytest.raises(ValueError, match="carry_over = true: policy 'gvm_two_stage' waits"):
         make(policy="gvm_two_stage")
     with pytest.raises(ValueError, match="carry_over = true needs outcomes one by one"):
-        BatchAllocator(Settings(carry_over=True), seed=0)
+        BatchAllocator(Settings(policy="neyman", carry_over=True), seed=0)

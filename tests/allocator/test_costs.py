@@ -132,7 +132,7 @@ def test_the_other_front_ends_take_costs():
         (lambda: allocator_with({"verdict": 1}, 0), "expected Costs"),
         (lambda: allocator_with(None, 1.5), "tokens must be 4000 integers"),
         (lambda: allocator_with(None, 0).set_prompt_tokens(["x"], [1]), "'x' has tokens, but was not added"),
-        (lambda: BatchAllocator(Settings(), seed=0, costs=PREFILL), "no effect with policy 'neyman'"),
+        (lambda: BatchAllocator(Settings(policy="neyman"), seed=0, costs=PREFILL), "no effect with policy 'neyman'"),
         (lambda: settings(options={"choose_size": True}, design="sequential"), "needs the planned design"),
         (lambda: settings(options={"choose_size": True}, coefficient="raft"), "rloo or reinforce"),
     ],

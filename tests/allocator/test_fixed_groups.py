@@ -21,7 +21,7 @@ from tests.support.effort import effort
 PLANNED = ("uniform", "gvm", "neyman", "rollout_gdro", "knapsack", "vade", "mmr1")
 
 
-BASE = Settings(prompts_per_step=6, shadow_uniform=0.0, max_lag=0)
+BASE = Settings(policy="neyman", prompts_per_step=6, shadow_uniform=0.0, max_lag=0)
 UNIFORM = replace(BASE, policy="uniform")
 
 
@@ -211,11 +211,11 @@ def test_bad_outcomes_change_nothing(rewards: Floats, tokens: Ints, message: str
 @pytest.mark.parametrize(
     ("n", "settings", "message"),
     [
-        (0, Settings(), "a group of 0 rollouts"),
-        (3, Settings(min_rollouts=3), "budget.rollouts = 8 must be a multiple of the group size 3"),
-        (4, Settings(), "min_rollouts = 2 must be a multiple of the group size 4"),
-        (2, Settings(budget=Tokens(rollouts=8, tokens=100)), "need a budget in rollouts"),
-        (2, Settings(prompts_per_step=13), "12 prompts are fewer than prompts_per_step = 13"),
+        (0, Settings(policy="neyman"), "a group of 0 rollouts"),
+        (3, Settings(policy="neyman", min_rollouts=3), "budget.rollouts = 8 must be a multiple of the group size 3"),
+        (4, Settings(policy="neyman"), "min_rollouts = 2 must be a multiple of the group size 4"),
+        (2, Settings(policy="neyman", budget=Tokens(rollouts=8, tokens=100)), "need a budget in rollouts"),
+        (2, Settings(policy="neyman", prompts_per_step=13), "12 prompts are fewer than prompts_per_step = 13"),
         (2, replace(BASE, design="sequential"), "changes its plan within a step"),
         (2, replace(BASE, policy="dapo"), "policy 'dapo' changes its plan within a step"),
     ],

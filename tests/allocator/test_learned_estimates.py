@@ -8,7 +8,7 @@ import pytest
 
 from gvm_stream.allocator import BatchAllocator, Features, OnlineAllocator, Settings
 
-LEARNED = Settings(estimates="learned")
+LEARNED = Settings(policy="neyman", estimates="learned")
 SIZE = 2000
 ALL = np.arange(SIZE)
 SEEN, NEW = ALL[:1500], ALL[1500:]
@@ -129,13 +129,15 @@ def test_bad_features_are_refused_by_name_and_change_nothing(features: dict, mes
 
 def test_what_would_have_no_effect_is_refused() -> None:
     with pytest.raises(ValueError, match='set estimates = "learned"'):
-        BatchAllocator(Settings(), seed=0).describe(["a"], Features(length=[1]))
+        BatchAllocator(Settings(policy="neyman"), seed=0).describe(["a"], Features(length=[1]))
     with pytest.raises(ValueError, match=r"memory_versions = \(1, 2\) has no effect"):
-        Settings(estimates="learned", memory_versions=(1, 2))
+        Settings(policy="neyman", estimates="learned", memory_versions=(1, 2))
     assert not Settings(policy="elimination", memory_versions=(1, 2)).learns
 
 
-@pytest.mark.parametrize(("before", "after"), [(Settings(), LEARNED), (LEARNED, Settings())])
+@pytest.mark.parametrize(
+    ("before", "after"), [(Settings(policy="neyman"), LEARNED), (LEARNED, Settings(policy="neyman"))]
+)
 def test_either_kind_of_estimates_continues_from_the_counts_of_the_other(before: Settings, after: Settings) -> None:
     old, new = BatchAllocator(before, seed=0), BatchAllocator(after, seed=0)
     old.commit(["solved"] * 16 + ["open"] * 16, [1] * 24 + [0] * 8, [5] * 32)

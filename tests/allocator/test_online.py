@@ -229,7 +229,7 @@ def test_a_policy_that_plans_less_than_nothing_is_refused() -> None:
         def plan(self, view: PromptStats, budget: AnyBudget) -> Plan:
             return Plan(np.full(len(view.prompts), -1), math.nan)
 
-    a = OnlineAllocator(Settings(), seed=0, policy=Debtor())
+    a = OnlineAllocator(Settings(policy="neyman"), seed=0, policy=Debtor())
     a.add(["one"])
     with pytest.raises(ValueError, match="plans -1 rollouts for a prompt"):
         a.ask(1, 0)

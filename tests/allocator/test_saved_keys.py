@@ -20,7 +20,7 @@ def tables(state):
 
 
 def test_groups_rollouts_and_outcomes_are_saved_under_their_released_keys():
-    allocator = OnlineAllocator(Settings(prompts_per_step=2), seed=0)
+    allocator = OnlineAllocator(Settings(policy="neyman", prompts_per_step=2), seed=0)
     allocator.add(["a", "b"])
     allocator.start(0)
     outcomes = (

@@ -64,7 +64,7 @@ def test_settings_that_do_not_fit_are_refused_before_anything_begins(wrong: dict
 
 def test_a_changed_copy_is_checked_too() -> None:
     with pytest.raises(ValueError, match="keep = 1 must be at least 2"):
-        msgspec.structs.replace(Settings(), keep=1)
+        msgspec.structs.replace(Settings(policy="neyman"), keep=1)
 
 
 @pytest.mark.parametrize("policy", sorted(POLICIES.keys() - {"adaptive"}))
@@ -96,6 +96,6 @@ def test_a_budget_that_is_not_given_follows_the_limits(given: dict[str, int], bu
     "again", [copy.copy, copy.deepcopy, lambda one: pickle.loads(pickle.dumps(one)), msgspec.structs.replace]
 )
 def test_a_given_budget_is_told_from_the_same_default_in_copies_too(again) -> None:
-    default, given = Settings(), Settings(budget=Rollouts(rollouts=8))
+    default, given = Settings(policy="neyman"), Settings(policy="neyman", budget=Rollouts(rollouts=8))
     assert again(default) == again(given) == default
     assert (is_given(again(default), "budget"), is_given(again(given), "budget")) == (False, True)

@@ -42,6 +42,7 @@ def run(
     made = RecordingWorld(world or WorldSettings(prompts=32), seed=1)
     allocator = OnlineAllocator(
         Settings(
+            policy="neyman",
             objective=Own(),
             budget=Rollouts(rollouts=8.0),
             prompts_per_step=made.settings.prompts,
@@ -104,7 +105,7 @@ def test_crashes_silence_and_late_results_lose_no_token_and_no_batch() -> None:
 
 def test_what_still_runs_at_the_end_is_cancelled() -> None:
     world = World(WorldSettings(prompts=32), seed=1)
-    endless = OnlineAllocator(Settings(prompts_per_step=32), seed=1)
+    endless = OnlineAllocator(Settings(policy="neyman", prompts_per_step=32), seed=1)
     endless.add(world.ids)
     endless.start(0)
     assert len(list(drive(endless, world, steps=2, slots=64))) == 2

@@ -146,7 +146,7 @@ def train_on(allocator: BatchAllocator, reward, steps: int = 30) -> list[str]:
 
 
 def test_rollouts_go_where_the_reward_varies_although_all_are_successes():
-    allocator = BatchAllocator(Settings(), seed=0)
+    allocator = BatchAllocator(Settings(policy="neyman"), seed=0)
     train_on(allocator, lambda prompt, rng: 5 + rng.random() * (1 if prompt % 2 else 0.1))
     sizes = allocator.sizes(IDS[:8])
     assert min(sizes[1::2]) > 2 * max(sizes[::2])
@@ -161,7 +161,7 @@ def test_a_prompt_whose_rewards_vary_on_one_side_of_the_threshold_is_not_elimina
 
 
 def test_what_is_known_of_graded_rewards_is_saved():
-    allocator, restored = (BatchAllocator(Settings(), seed=0) for _ in range(2))
+    allocator, restored = (BatchAllocator(Settings(policy="neyman"), seed=0) for _ in range(2))
     train_on(allocator, lambda prompt, rng: 5 + rng.random() * prompt)
     restored.load_state_dict(msgspec.msgpack.decode(msgspec.msgpack.encode(allocator.state_dict())))
     assert restored.sizes(IDS).tolist() == allocator.sizes(IDS).tolist()
@@ -206,7 +206,7 @@ def test_accuracy_and_pass_at_k_count_successes():
 
 @pytest.mark.parametrize("successes", [[True], [2, 0], [[True, False]]])
 def test_misshapen_successes_are_refused_and_change_nothing(successes):
-    allocator = BatchAllocator(Settings(), seed=0)
+    allocator = BatchAllocator(Settings(policy="neyman"), seed=0)
     before = allocator.state_dict()
     with pytest.raises(ValueError, match="successes must be true or false"):
         allocator.commit(["a", "a"], [1.0, 2.0], [5, 5], successes=successes)

@@ -107,7 +107,10 @@ def test_empty_places_neither_reset_nor_score_an_environment(recwarn) -> None:
     [
         ({}, "reward_funcs"),
         ({"reward_funcs": acc, "success": "right"}, "success = 'right'"),
-        ({"reward_funcs": acc, "allocation": Settings(budget=Rollouts(rollouts=9))}, "num_generations = 8"),
+        (
+            {"reward_funcs": acc, "allocation": Settings(policy="neyman", budget=Rollouts(rollouts=9))},
+            "num_generations = 8",
+        ),
     ],
 )
 def test_the_asynchronous_trainer_refuses_before_it_needs_a_server(options, named: str) -> None:

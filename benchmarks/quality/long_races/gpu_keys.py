@@ -9,7 +9,7 @@ from operator import attrgetter
 from benchmarks.quality.long_races.trial import UNTUNED
 from benchmarks.speed.long_responses.schedules import QWEN3_8B
 from benchmarks.speed.long_responses.simulation import PROMPTS
-from gvm_stream.config.recipe_forms import CURRENT_FORM
+from gvm_stream.config.recipes import DEFAULT_RECIPE
 from tests.support.described_cards import drafted, machine
 
 KEYS = (
@@ -25,7 +25,7 @@ SLOTS = "producer.slots=512"
 def chosen() -> str:
     """Return the untuned call with these keys as `init` chooses them for Qwen3-8B on one H100."""
     with machine("80 GB", 1, QWEN3_8B) as cards:
-        given = "sampling.max_tokens=1024", f"run.recipe={CURRENT_FORM}"
+        given = "sampling.max_tokens=1024", f"run.recipe={DEFAULT_RECIPE}"
         config = drafted(cards, "vllm", *given, prompts=PROMPTS).config()
     keys = [f"{name}={json.dumps(attrgetter(name)(config))}" for name in KEYS]
     return " ".join([UNTUNED, *keys, SLOTS])

@@ -22,7 +22,7 @@ from benchmarks.speed.long_responses.schedules import BATCH, CARRY_OVER, KV_POLI
 from benchmarks.speed.long_responses.scripted import Script
 from benchmarks.speed.long_responses.simulation import HELD_OUT, PROMPTS, Run, simulate
 from gvm_stream.config.printing import toml_value
-from gvm_stream.config.recipe_forms import CURRENT_FORM
+from gvm_stream.config.recipes import DEFAULT_RECIPE
 from tests.support import ROOT
 
 SPEED, PROMPT_TOKENS = 30, 5
@@ -45,7 +45,7 @@ def with_scripted_engines(run: Run) -> dict[str, float]:
 
 def with_vllm(folder: str, warm_up: int = 5, batches: int = 60) -> dict[str, float]:
     """The simulation gets the times of single steps, batches and updates from the run, and must find the waits."""
-    keys = {"run.recipe": CURRENT_FORM, BATCH: 16, LAG: 2, CARRY_OVER: True, SLOTS: 48, KV_POLICY: "keep"}
+    keys = {"run.recipe": DEFAULT_RECIPE, BATCH: 16, LAG: 2, CARRY_OVER: True, SLOTS: 48, KV_POLICY: "keep"}
     keys |= {"eval.prompts": 16, "eval.samples": 1, "eval.every_steps": 14}
     engine = {"producer.engine": "vllm", "producer.engine_options.kv_cache_memory_bytes": 1 << 26}
     lengths = Lengths(384, "phi", folder)

@@ -47,7 +47,7 @@ def oracle(records: Records, policy: Elimination, seed: int) -> float:
     """Return the same figure for the chances that `policy` gives if it knows the true rates and costs."""
     rows = np.arange(len(records.rates))
     rates, costs = records.true_rates(rows, np.random.default_rng(seed)), records.costs
-    view = _allocator(records, rows, Settings(), seed).planner.prompt_stats(rows, 0)
+    view = _allocator(records, rows, Settings(policy="neyman"), seed).planner.prompt_stats(rows, 0)
     return _gain(policy.chances(replace(view, posterior=Posterior.exactly(rates), cost=costs)), rates, costs)
 
 
@@ -75,10 +75,10 @@ def carry_over(records: Records, batch: int) -> list[dict[str, float]]:
                 known.observe(i, successes=k, failures=n - k, tokens=n, completed=n, version=version)
         return np.column_stack(found)
 
-    learned, odd = Settings(estimates="learned"), everyone % 2 == 1
+    learned, odd = Settings(policy="neyman", estimates="learned"), everyone % 2 == 1
     predicted = {
         "old_count": shares[:, :1],
-        "counts": estimates(Settings(), everyone[:0]),
+        "counts": estimates(Settings(policy="neyman"), everyone[:0]),
         "learned": estimates(learned, everyone[:0]),
         "learned_in_run": np.where(odd[:, None], estimates(learned, everyone[~odd]), estimates(learned, everyone[odd])),
     }

@@ -9,9 +9,8 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from gvm_stream.config import Config, step_budget
+from gvm_stream.config import Config, recommended, step_budget
 from gvm_stream.config.allocator_settings import capabilities_of
-from gvm_stream.config.recipe_forms import CURRENT_FORM
 from gvm_stream.gpu_info import Gpu
 from gvm_stream.runner.lengths import LONG_RESPONSES, mean_length
 from gvm_stream.runner.setup.draft import Draft
@@ -69,7 +68,7 @@ def decide_pipeline(draft: Draft, gpus: Sequence[Gpu], prompts: int) -> None:
 
 
 def greatest_lag(config: Config) -> int:
-    is_default = config.run.recipe == CURRENT_FORM and config.learner.loss == "ppo_clip"
+    is_default = config.run.recipe in recommended.NAMES and config.learner.loss == "ppo_clip"
     steps = MAX_STALE_STEPS_OF_DEFAULT if is_default else MAX_STALE_STEPS
     return max(1, min(MAX_LAG, steps // config.learner.mini_batches))
 

@@ -16,8 +16,9 @@ from gvm_stream.checks.before_start import check_template, needs_bfloat16_on_vll
 from gvm_stream.checks.engine import kept_message_mib
 from gvm_stream.config import BUDGETS, Config, DataSection, VerifierSection
 from gvm_stream.config.data import prompt_sources
+from gvm_stream.config.engine import TINY, TRANSFORMERS_MAX_TOKENS, best_engine
 from gvm_stream.config.overrides import AnyOverrides
-from gvm_stream.config.recipe_forms import PLANNED_FORM
+from gvm_stream.config.recipes import DEFAULT_RECIPE, RECIPES
 from gvm_stream.config.verifier import MODEL_KINDS, used_kinds
 from gvm_stream.data.chat_template import PromptEncoder
 from gvm_stream.data.check import Problem
@@ -29,7 +30,6 @@ from gvm_stream.data.row_sample import RowSample
 from gvm_stream.data.rows.prompt import read_prompt
 from gvm_stream.data.sources import RawRow, source_rows
 from gvm_stream.data.store import describe_bad_rows
-from gvm_stream.dependencies.installed import vllm_release
 from gvm_stream.errors import ConfigError, DataError
 from gvm_stream.gpu_info import visible_gpus
 from gvm_stream.models.files import ADAPTER, read_settings, with_revision
@@ -55,22 +55,16 @@ from gvm_stream.runner.setup.images import decide_by_keys, note_images
 from gvm_stream.runner.setup.pace import decide_pace
 from gvm_stream.runner.setup.split import decide_tasks
 from gvm_stream.runner.setup.survey import MAX_ANSWER_CHARACTERS, Survey
-from gvm_stream.runner.setup.training import decide_recipe, decide_training
+from gvm_stream.runner.setup.training import decide_training
 from gvm_stream.runner.setup.workload import estimate_workload
 from gvm_stream.sizing.memory_needs import shape_of
 from gvm_stream.sizing.weights_folder import SharedMemory
 from gvm_stream.verify.code import shared_sandbox
-from gvm_stream.verify.reward_function import function_forms
 from gvm_stream.wording import Wording
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
-TINY = 10_000_000
-"""Number of parameters below which a model is a toy: it follows no instructions, and vLLM takes longer to start than
-it saves."""
-TRANSFORMERS_MAX_TOKENS = 64
-"""Largest `sampling.max_tokens` with which the transformers engine keeps up with vLLM on a CPU. It starts sooner."""
 FIRST = {
     "gsm8k": r"\A\s*([-+]?[\d,]*\d)",
     "choice": r"\A\s*\(?([A-Za-z])\b",
@@ -112,7 +106,7 @@ def decide(model: str, data: str, overrides: AnyOverrides = (), *, out: Path = P
     if "producer.engine_options" in draft:
         draft.decide("producer.engine", "vllm", "producer.engine_options are given")
     decide_by_keys(draft, source)
-    single_for_size = decide_recipe(draft, tiny=size < TINY)
+    draft.decide("run.recipe", DEFAULT_RECIPE, RECIPES[DEFAULT_RECIPE].description)
     draft.decide("data.format", *_format(tokenizer))
     with draft.without("data.choice_answer"):  # which is refused until the columns with the options are known
         decide_source(draft, data)
@@ -135,10 +129,6 @@ def decide(model: str, data: str, overrides: AnyOverrides = (), *, out: Path = P
         reader = msgspec.structs.replace(reader, kind="code")
     with shared_sandbox(reader.code), draft.without("verifier.code.wall_s"):  # refused until the timeout fits it
         prompts = _read(config.data, reader, rows, draft.wording)
-        if single_for_size and _may_need_groups(reader):
-            draft.revise(
-                "run.recipe", PLANNED_FORM, "the rewards may be graded or compare responses, which takes groups"
-            )
         if "code" in used_kinds(reader):
             form = _decide_code(draft, tokenizer, prompts, tiny=size < TINY)
         else:
@@ -177,12 +167,6 @@ def _mean_tokens(tokenizer: PreTrainedTokenizerBase, prompts: Sequence[Prompt]) 
     return fmean(len(tokenizer(text[common:], verbose=False)["input_ids"]) for text in texts)
 
 
-def _may_need_groups(verifier: VerifierSection) -> bool:
-    kinds = used_kinds(verifier)
-    lists = "python" in kinds and verifier.group and function_forms(verifier).take_lists
-    return bool(lists or "agent" in kinds or MODEL_KINDS.intersection(kinds))
-
-
 def _format(tokenizer: PreTrainedTokenizerBase) -> tuple[str, str]:
     if tokenizer.chat_template:
         return "chat", "the model has a chat template"
@@ -212,16 +196,8 @@ def _read(data: DataSection, reader: VerifierSection, rows: Sequence[RawRow], wo
 
 def decide_machine(draft: Draft, size: int, gpus: int) -> None:
     """Choose engine and devices for a model of `size` parameters, given this machine's number of GPUs."""
-    if size < TINY:
-        draft.decide("producer.engine", "transformers", "the model is so small that vLLM would not pay off")
-    elif gpus and draft.given("producer.device") == "cpu":
-        draft.decide("producer.engine", "transformers", "vLLM would take a GPU, whatever producer.device says")
-    elif vllm_release():
-        draft.decide("producer.engine", "vllm", "it is installed")
-    else:
-        draft.decide(
-            "producer.engine", "transformers", "vLLM, which is faster on a GPU and for long responses, is not installed"
-        )
+    spares_gpu = gpus > 0 and draft.given("producer.device") == "cpu"
+    draft.decide("producer.engine", *best_engine(tiny=size < TINY, spares_gpu=spares_gpu))
     for section in ("producer", "learner"):
         found = "`gvm-stream run` divides the GPUs and their memory" if gpus else "this machine has none"
         draft.decide(f"{section}.device", "auto", f"a GPU if there is one; {found}")

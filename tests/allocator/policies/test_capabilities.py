@@ -44,7 +44,10 @@ def test_a_wrapper_has_the_capabilities_that_it_forwards():
 
 def test_the_settings_resolve_the_design():
     assert Settings(policy="raft_risk", coefficient="raft").capabilities.design == "sequential"
-    assert [Settings(design=design).capabilities.changes_plan for design in (None, "sequential")] == [False, True]
+    assert [Settings(policy="neyman", design=design).capabilities.changes_plan for design in (None, "sequential")] == [
+        False,
+        True,
+    ]
 
 
 @pytest.mark.parametrize(("policy", "lost"), [("cochran", "how many prompts"), (f"{__name__}:Staged", "second stage")])

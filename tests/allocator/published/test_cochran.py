@@ -111,7 +111,7 @@ def test_a_state_without_group_costs_is_taken() -> None:
 
 @pytest.mark.parametrize("costs", [[1.0], [1.0, -1.0], [1.0, float("nan")]])
 def test_costs_that_do_not_fit_the_prompts_are_refused_and_nothing_is_added(costs) -> None:
-    allocator = OnlineAllocator(Settings(), seed=0)
+    allocator = OnlineAllocator(Settings(policy="neyman"), seed=0)
     with pytest.raises(ValueError, match="group_costs must be 2 finite numbers of at least 0"):
         allocator.add(["a", "b"], costs)
     assert allocator.prompts.ids == []

@@ -258,7 +258,7 @@ def test_a_users_policy_may_have_an_option_called_weights() -> None:
         def values(self, view):
             return self.weights[0] * view.grad_sq_norm_success + self.weights[1] * view.grad_sq_norm_failure
 
-    allocator = OnlineAllocator(Settings(), seed=0, policy=Mine())
+    allocator = OnlineAllocator(Settings(policy="neyman"), seed=0, policy=Mine())
     allocator.add(IDS)
     assert {group.weight for group in train(allocator, 1)} == {1.0}
 

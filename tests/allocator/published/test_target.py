@@ -147,11 +147,11 @@ def test_a_conflicting_setting_is_named(given):
 @pytest.mark.parametrize("target", [0, -1, 1e-9, float("nan"), float("inf"), "0.5", True])
 def test_a_target_out_of_range_is_refused(target):
     with pytest.raises(ValueError, match=r"^variance_target = .* must be a number from 0.01 to 100"):
-        Settings(variance_target=target)
+        Settings(policy="neyman", variance_target=target)
 
 
 def test_allocators_of_whole_batches_say_what_to_use_instead():
-    settings = Settings(variance_target=0.5, design="planned", prompts_per_step=1)
+    settings = Settings(policy="neyman", variance_target=0.5, design="planned", prompts_per_step=1)
     for make in (lambda: BatchAllocator(settings, seed=0), lambda: FixedGroups(settings, 2, ["a"], seed=0)):
         with pytest.raises(ValueError, match="use OnlineAllocator"):
             make()

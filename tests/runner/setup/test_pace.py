@@ -4,7 +4,7 @@ import shutil
 
 import pytest
 
-from gvm_stream.config.recipe_forms import CURRENT_FORM
+from gvm_stream.config.recipes import DEFAULT_RECIPE
 from gvm_stream.display import terminal
 from gvm_stream.runner import forecast
 from gvm_stream.runner.gpus.fitting import changed
@@ -79,7 +79,7 @@ def test_a_thinking_model_is_told_how_to_be_faster_and_is_not_decoded_greedily(t
 def test_gsm8k_is_forecast_for_its_real_lengths_without_advice_to_truncate_them(card, monkeypatch):
     monkeypatch.setattr(forecast, "shape_of", lambda _: QWEN["0.5B"])
     with machine(card, 1, "0.5B") as gpus:
-        config = drafted(gpus, "vllm", "sampling.max_tokens=512", f"run.recipe={CURRENT_FORM}").config()
+        config = drafted(gpus, "vllm", "sampling.max_tokens=512", f"run.recipe={DEFAULT_RECIPE}").config()
     said = " ".join(forecast.forecast(config, gpus))
     assert "responses average 300 tokens" in said
     assert "max_tokens" not in said
@@ -88,7 +88,7 @@ def test_gsm8k_is_forecast_for_its_real_lengths_without_advice_to_truncate_them(
 
 def test_the_forecast_allows_for_subsampling():
     with machine("24 GB", 1, "0.5B") as gpus:
-        config = drafted(gpus, "vllm", f"run.recipe={CURRENT_FORM}").config()
+        config = drafted(gpus, "vllm", f"run.recipe={DEFAULT_RECIPE}").config()
     whole = changed(config, {"allocation.options": {"training_cost": 0}})
     own, longer = (forecast.RunLength.of(one, QWEN["0.5B"], gpus).seconds for one in (config, whole))
     assert 0.6 < own / longer < 0.9

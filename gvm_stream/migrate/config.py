@@ -1,0 +1,58 @@
+"""Brings the config.json of a stored run to today's format, with the values that the run had.
+
+A key that a file lacks gets the plain value of its section, and never what a new run would choose. To change such a
+value or to remove a key, raise `FORMAT` and add a step here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from gvm_stream.config.dotted_keys import defaults, dotted, merged, nested
+from gvm_stream.config.judges import OPENAI_KEY
+from gvm_stream.config.origins import KeyOrigin, read_origins
+from gvm_stream.errors import ConfigError
+
+FORMAT = 2
+"""Files of format 1 have no number."""
+JUDGE_KEY = "verifier.judge.api_key_env"
+
+
+def is_of_run(raw: Mapping[str, Any]) -> bool:
+    """Return whether a run has written this file. A run writes every key, and the first had half of today's."""
+    return len(dotted(raw)) > len(defaults()) / 3
+
+
+def migrated(raw: Mapping[str, Any], path: Path) -> dict[str, Any]:
+    """Return the sections of the file at `path`, which has the content `raw`. Raise ConfigError if it is too new."""
+    sections = dict(raw)
+    if "run" not in sections:  # the file of a model may have a key `format`, too
+        return sections
+    number = sections.pop("format", 1)
+    if number not in range(1, FORMAT + 1):
+        raise ConfigError(f"{path} has the format {number!r:.40}; expected 1 to {FORMAT}, or a newer gvm-stream")
+    if number == 1:
+        values = dotted(sections)
+        sections = merged(sections, nested(_numbered_recipe(values) | _judge_without_key(values, path.parent)))
+    return sections
+
+
+def _numbered_recipe(values: Mapping[str, Any]) -> dict[str, str]:
+    """The name `recommended` has stood for other recipes. The run gets the name of its own, so that nothing follows
+    from today's."""
+    if values.get("run.recipe") != "recommended" or values.get("allocation.policy") == "adaptive":
+        return {}
+    if values.get("allocation.cost") == "seconds":
+        number = 3 if values.get("learner.advantage") == "posterior" else 2
+    else:
+        number = 1 if values.get("learner.mini_batches") == 8 else 4
+    return {"run.recipe": f"recommended-{number}"}
+
+
+def _judge_without_key(values: Mapping[str, Any], folder: Path) -> dict[str, str]:
+    """OpenAI's variable was the default for every host, and must not be sent to others."""
+    if "verifier.http.api_key_env" in values or values.get(JUDGE_KEY) != OPENAI_KEY:
+        return {}
+    return {} if read_origins(folder, values).get(JUDGE_KEY, KeyOrigin.DEFAULT).is_given else {JUDGE_KEY: ""}
