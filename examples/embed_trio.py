@@ -14,9 +14,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))  # for the module that both e
 from examples.tiny_policy import TinyPolicy, report
 from gvm_stream.allocator import OnlineAllocator, Settings, stream_batches
 
-SETTINGS = Settings(
-    policy="neyman", design="sequential", options={"round_size": 2}, rounds_ahead=1, prompts_per_step=16, steps=60
-)
+SETTINGS = Settings(prompts_per_step=16, steps=60)
 
 
 async def main() -> None:

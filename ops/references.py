@@ -64,7 +64,8 @@ resumed. The options of policies have further bounds, which an error message sta
 ## The keys that matter most
 
 Most runs need no others. The defaults on this page are those of the default recipe. Another recipe
-changes the keys of its method, and `init` and `train` [choose many values themselves](training.md#what-is-chosen-for-you).
+changes the keys of its method, and `init` and `train`
+[choose many values themselves](training.md#what-is-chosen-for-you).
 """
 MAIN_KEYS = {
     "model.path": "The [model](data.md#models) to train: a folder or a hub name.",

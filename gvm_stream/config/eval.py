@@ -29,8 +29,8 @@ class EvalSection(Section, frozen=True, kw_only=True, forbid_unknown_fields=True
     greedy: Annotated[
         bool,
         Meta(
-            description="Whether the evaluations before and after training also decode each prompt greedily. The default "
-            "is false if you set eval.temperature."
+            description="Whether the evaluations before and after training also decode each prompt greedily. The "
+            "default is false if you set eval.temperature."
         ),
     ] = False
     fit_to_time: Annotated[

@@ -31,7 +31,7 @@ METHODS = {
 
 def make(**keys):
     usual = {"prompts_per_step": 4, "budget": Rollouts(rollouts=4), "max_lag": 3, "carry_over": True}
-    allocator = OnlineAllocator(Settings(**usual | keys), seed=0)
+    allocator = OnlineAllocator(Settings(**{"policy": "neyman"} | usual | keys), seed=0)
     allocator.add(map(str, range(500)))
     return allocator
 

@@ -125,7 +125,7 @@ def batches(settings, world):
 
 def run(front_end, keys):
     world, usual = World(), {"budget": Rollouts(rollouts=8), "prompts_per_step": 8, "shadow_uniform": 0.2}
-    front_end(Settings(steps=BATCHES, **usual | keys), world)
+    front_end(Settings(steps=BATCHES, **{"policy": "neyman"} | usual | keys), world)
     return world.record()
 
 

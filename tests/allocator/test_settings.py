@@ -59,7 +59,7 @@ WRONG: list[tuple[dict[str, Any], str]] = [
 @pytest.mark.parametrize(("wrong", "sentence"), WRONG, ids=[sentence for _, sentence in WRONG])
 def test_settings_that_do_not_fit_are_refused_before_anything_begins(wrong: dict[str, Any], sentence: str) -> None:
     with pytest.raises(ValueError, match=sentence):
-        Settings(**wrong)
+        Settings(**{"policy": "neyman"} | wrong)
 
 
 def test_a_changed_copy_is_checked_too() -> None:

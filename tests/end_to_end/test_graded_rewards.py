@@ -49,7 +49,9 @@ FORMS = {
 
 
 def settings_of(form: dict, scale: float, shift: float) -> Settings:
-    return Settings(**{"prompts_per_step": 8, "steps": 12, "success_threshold": 0.5 * scale + shift, **form})
+    return Settings(
+        **{"policy": "neyman", "prompts_per_step": 8, "steps": 12, "success_threshold": 0.5 * scale + shift, **form}
+    )
 
 
 def online_run(form: dict, shape: str, scale: float = 1.0, shift: float = 0.0) -> tuple[list, np.ndarray]:

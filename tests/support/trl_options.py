@@ -28,7 +28,7 @@ torch.set_num_threads(1)
 MODEL = str(TASK / "model")
 TOKENIZER = AutoTokenizer.from_pretrained(MODEL, padding_side="left")
 ROWS = Dataset.from_list([{**row, "number": i} for i, row in enumerate(questions("train.jsonl")[:4])])
-FOUR = {"budget": Rollouts(rollouts=4), "max_rollouts": 8, "shadow_uniform": 0.0}
+FOUR = {"policy": "neyman", "budget": Rollouts(rollouts=4), "max_rollouts": 8, "shadow_uniform": 0.0}
 USUAL = {
     "num_generations": 2,
     "per_device_train_batch_size": 8,

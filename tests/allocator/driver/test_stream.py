@@ -79,7 +79,7 @@ class Engine:
 
 
 def new(prompts=8, **settings):
-    allocator = OnlineAllocator(Settings(**{"prompts_per_step": 4, "steps": 4} | settings), seed=0)
+    allocator = OnlineAllocator(Settings(**{"policy": "neyman", "prompts_per_step": 4, "steps": 4} | settings), seed=0)
     allocator.add(map(str, range(prompts)))
     return allocator
 

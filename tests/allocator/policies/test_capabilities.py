@@ -63,7 +63,7 @@ def test_fixed_groups_warn_of_what_they_leave_out_and_the_batch_allocator_refuse
     ("name", "value"), [("truncated_last", True), ("rounds_ahead", 2), ("on_close", "drain"), ("max_attempts", 1)]
 )
 def test_front_ends_for_arrays_warn_of_settings_for_single_outcomes(name, value):
-    settings = Settings(**{name: value})
+    settings = Settings(policy="neyman", **{name: value})
     for make in (lambda: FixedGroups(settings, 2, IDS, seed=0), lambda: BatchAllocator(settings, seed=0)):
         with pytest.warns(UserWarning, match=f"{name} = {value!r} has no effect") as caught:
             make()

@@ -25,7 +25,7 @@ class Pool:
         self.chance, self.noise, self.scale = random.Random(0), noise, scale
         self.rates = {str(i): self.chance.betavariate(0.3, 0.3) for i in range(prompts)}
         self.norms = {prompt: self.chance.lognormvariate(0, 0.5) for prompt in self.rates}
-        self.allocator = OnlineAllocator(Settings(max_lag=0, **settings), seed=0)
+        self.allocator = OnlineAllocator(Settings(max_lag=0, **{"policy": "neyman"} | settings), seed=0)
         self.allocator.add(self.rates)
 
     def outcome(self, item):
@@ -141,7 +141,7 @@ def test_a_saved_state_continues_under_another_target():
 )
 def test_a_conflicting_setting_is_named(given):
     with pytest.raises(ValueError, match=rf"^{next(iter(given))} = .* conflicts with variance_target = 0.1; expected"):
-        Settings(variance_target=0.1, **given)
+        Settings(variance_target=0.1, **{"policy": "neyman"} | given)
 
 
 @pytest.mark.parametrize("target", [0, -1, 1e-9, float("nan"), float("inf"), "0.5", True])
