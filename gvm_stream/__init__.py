@@ -12,10 +12,7 @@ Example:
 training loop.
 """
 
-import sys
 from typing import TYPE_CHECKING
-
-from gvm_stream.compat.finder import OldNames
 
 if TYPE_CHECKING:
     from gvm_stream.api.train import TrainResult as TrainResult
@@ -35,6 +32,3 @@ else:
         from gvm_stream.api import train
 
         return getattr(train, name)
-
-
-sys.meta_path.insert(0, OldNames())

@@ -1,7 +1,6 @@
 """Write docs/configuration.md, docs/api.md and docs/report.md from the code: `python ops/references.py`.
 
-The API is read from the source files and not imported. So neither TRL nor verl is needed, and the old names that
-`gvm_stream.compat` adds to modules on import do not appear.
+The API is read from the source files and not imported. So neither TRL nor verl is needed.
 """
 
 from __future__ import annotations
@@ -97,7 +96,7 @@ SECTION = re.compile(r"^(Examples?|Args|Attributes|Returns|Yields|Raises|Notes?)
 API = """\
 ## What is public
 
-Later versions keep these working:
+Later versions keep these working, or `CHANGELOG.md` gives the upgrade step:
 
 - the Python names on this page, at the import paths of its headings;
 - the [commands](training.md#commands) of `gvm-stream`, with their options and exit statuses;
@@ -106,9 +105,8 @@ Later versions keep these working:
 - the HTTP [routes](operating.md#trackers-and-endpoints) of the processes;
 - the [stored formats](operating.md#stored-formats) of runs, allocator states and checkpoints.
 
-**Everything else is internal** and may change. `gvm_stream/compat/aliases.py` lists further spellings of paths and
-names that are still accepted. The fields of a class are also the arguments of its constructor; a subclass has those
-of its bases, too. [extending.md](extending.md) shows the base classes in use.
+**Everything else is internal** and may change. The fields of a class are also the arguments of its constructor; a
+subclass has those of its bases, too. [extending.md](extending.md) shows the base classes in use.
 """
 REPORT = """\
 The allocator writes `RUN/report.json` when a run ends, also when it failed or was interrupted. `TrainResult.report` is

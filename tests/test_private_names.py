@@ -74,7 +74,7 @@ def unlisted(sources):
 
 def test_no_module_uses_a_private_name_that_is_not_listed():
     sources = {str(path.relative_to(PACKAGE)): path.read_text() for path in PACKAGE.rglob("*.py")}
-    sources = {file: text for file, text in sources.items() if not file.startswith(("dependencies/private", "compat"))}
+    sources = {file: text for file, text in sources.items() if not file.startswith("dependencies/private")}
     assert unlisted(sources) == []
 
 

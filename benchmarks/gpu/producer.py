@@ -109,7 +109,7 @@ class Feeder:
 def orders_of(prompts: Sequence[Prompt], first: int) -> Iterator[m.WorkOrder]:
     return (
         m.WorkOrder(
-            work=first + i,
+            rollout_id=first + i,
             attempt=0,
             prompt=prompt.id,
             prompt_tokens=prompt.tokens,

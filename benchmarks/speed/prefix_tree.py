@@ -47,7 +47,7 @@ def step(case: str, way: str) -> dict[str, float]:
         groups = []
         for number in range(prompts):
             rollouts = tuple(
-                TrainRollout(work=work, reward=work % 2, tokens=tokens(response), lag=0, coefficient=1.0, **same)
+                TrainRollout(rollout_id=work, reward=work % 2, tokens=tokens(response), lag=0, coefficient=1.0, **same)
                 for work in range(number * size, (number + 1) * size)
             )
             known = {"group": number, "prompt": "", "weight": 1.0, "prior": (1.0, 1.0)}

@@ -68,7 +68,7 @@ class _Rollouts(NamedTuple):
         norm = None if self.grad_sq_norms is None else float(self.grad_sq_norms[row])
         tokens, success = int(self.tokens[row]), bool(self.successes[row])
         return Scored(
-            reward=reward, tokens=tokens, seconds=0, oldest_version=self.version, energy=norm, success=success
+            reward=reward, tokens=tokens, seconds=0, oldest_version=self.version, grad_sq_norm=norm, success=success
         )
 
 

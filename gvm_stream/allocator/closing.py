@@ -11,7 +11,7 @@ from gvm_stream.allocator.stop_reasons import stop_reason
 from gvm_stream.allocator.types import ClosedGroup, Member, PromptId, Scored
 from gvm_stream.reward_signal import GroupRewards
 
-_BLANK = Member(work=0, index=0, reward=0.0, tokens=0, oldest_version=0, coefficient=0.0)
+_BLANK = Member(rollout_id=0, index=0, reward=0.0, tokens=0, oldest_version=0, coefficient=0.0)
 """Template of members: `replace` is faster than the constructor, which translates keywords."""
 
 
@@ -33,7 +33,7 @@ def close_group(
     members = [
         structs.replace(
             _BLANK,
-            work=rollout_id,
+            rollout_id=rollout_id,
             index=index,
             reward=reward,
             tokens=outcome.tokens,

@@ -24,7 +24,7 @@ MAX_EXPIRED = 100_000
 
 NAMES: dict[type[Outcome], str] = {kind: kind.__struct_config__.tag for kind in get_args(Outcome)}
 """Names of the terminal states in a saved state."""
-_BLANK = WorkItem(work=0, attempt=0, group=0, prompt="", index=0, step=0, min_version=0, reason="")
+_BLANK = WorkItem(rollout_id=0, attempt=0, group=0, prompt="", index=0, step=0, min_version=0, reason="")
 """Template of work items: `replace` is faster than the constructor, which translates keywords."""
 
 
@@ -82,7 +82,7 @@ class Ledger:
         for rollout_id, index in zip(count(self._next, self._stride), indices):
             item = self._running[rollout_id] = replace(
                 _BLANK,
-                work=rollout_id,
+                rollout_id=rollout_id,
                 group=group,
                 prompt=prompt,
                 index=index,

@@ -374,7 +374,7 @@ class OnlineAllocator:
             outcome = plain_outcome(outcome)
             if problem := outcome_problem(outcome, self.settings.reward_range):
                 raise ValueError(f"rollout {rollout_id}: {problem}")
-        return self._take(rollout_id, attempt, outcome)
+        return self.take(rollout_id, attempt, outcome)
 
     def take(self, rollout_id: int, attempt: int, outcome: Outcome) -> TellResult:
         """Do the same as `tell`, without validation.
@@ -401,8 +401,6 @@ class OnlineAllocator:
             return TellResult(reception)
         kept, closed = self._scheduler.record(item, outcome)
         return _KEPT if kept and not closed else TellResult(reception, kept, closed)
-
-    _take = take  # without the wrapper that accepts the released keyword
 
     def _may_retry(self, item: WorkItem, outcome: Outcome) -> bool:
         return has_attempts_left(item, outcome, self.settings.max_attempts) and self._scheduler.is_open(item.group)

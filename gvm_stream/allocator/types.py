@@ -6,8 +6,7 @@ They are plain msgspec structs, so that the service can put them on the wire and
 from __future__ import annotations
 
 from enum import StrEnum
-from operator import attrgetter
-from typing import TYPE_CHECKING, Any, ClassVar, Literal
+from typing import Literal
 
 import msgspec
 
@@ -21,56 +20,11 @@ class Struct(msgspec.Struct, frozen=True, gc=False):
     """Base class of structs that never form reference cycles, so that the garbage collector need not track them."""
 
 
-class StoredFields(msgspec.StructMeta):
-    """Metaclass of structs whose fields keep the names under which they are stored and sent. Today's names, which
-    `_stored_as` maps to the fields, are keywords and attributes too. `msgspec.structs.replace` takes only fields."""
-
-    _stored_as: ClassVar[dict[str, str]]
-
-    if not TYPE_CHECKING:
-
-        def __init__(cls, *arguments: object, **options: object) -> None:
-            for name in cls._stored_as.keys() - vars(cls).keys():
-                setattr(cls, name, getattr(cls, cls._stored_as[name]))  # as fast as the field, unlike a property
-            cls.__repr__ = _repr
-
-        def __call__(cls, *values: object, **fields: object) -> object:
-            for name, stored in cls._stored_as.items():
-                if name in fields:
-                    if stored in fields:
-                        raise TypeError(f"{cls.__name__} got both {name} and {stored}, which are the same")
-                    fields[stored] = fields.pop(name)
-            return _construct(cls, *values, **fields)
-
-
-_construct = msgspec.StructMeta.__call__
-
-
-def _repr(struct: Any) -> str:  # noqa: ANN401
-    names = {stored: name for name, stored in struct._stored_as.items()}
-    fields = (f"{names.get(field, field)}={getattr(struct, field)!r}" for field in struct.__struct_fields__)
-    return f"{type(struct).__name__}({', '.join(fields)})"
-
-
-class HasRolloutId:
-    """Adds the property `rollout_id` to structs with the field `work`, its name in messages and saved states."""
-
-    __slots__ = ()
-    _stored_as: ClassVar = {"rollout_id": "work"}
-    if TYPE_CHECKING:
-
-        @property
-        def rollout_id(self) -> int: ...
-
-    else:
-        rollout_id = property(attrgetter("work"), doc="Identity of the rollout, the same for all attempts at it.")
-
-
-class WorkItem(Struct, HasRolloutId, frozen=True, kw_only=True, gc=False, metaclass=StoredFields):
+class WorkItem(Struct, frozen=True, kw_only=True, gc=False):
     """One rollout to make: attempt number `attempt` at rollout `index` of `group`."""
 
-    work: int
-    """Stored name of `rollout_id`; the constructor takes either."""
+    rollout_id: int = msgspec.field(name="work")
+    """Identity of the rollout, the same for all attempts at it."""
     attempt: int
     """0 for the first attempt."""
     group: int
@@ -85,7 +39,7 @@ class WorkItem(Struct, HasRolloutId, frozen=True, kw_only=True, gc=False, metacl
     """Human-readable reason why this rollout was requested."""
 
 
-class Scored(Struct, tag="scored", frozen=True, kw_only=True, gc=False, metaclass=StoredFields):
+class Scored(Struct, tag="scored", frozen=True, kw_only=True, gc=False):
     """A rollout with a verdict. A response that was truncated at `max_tokens` is scored, too.
 
     Example:
@@ -103,8 +57,7 @@ class Scored(Struct, tag="scored", frozen=True, kw_only=True, gc=False, metaclas
         oldest_version: Policy version that sampled the oldest of its tokens.
         newest_version: Policy version that sampled the newest of its tokens; None if it is `oldest_version`.
         truncated: Whether the response was cut off at the token limit.
-        energy: Squared gradient norm of the response, if it is known. This is the stored name of `grad_sq_norm`; the
-            constructor takes either.
+        grad_sq_norm: Squared gradient norm of the response, or a proxy, in any unit; None while it is not known.
         extra_cost: Further cost of the rollout, such as the time of its tool calls, expressed in tokens. The allocator
             plans with the sum of both.
         entropy: Mean of -log pi over its tokens, in nats, an estimate of the policy's entropy there; None if it is
@@ -120,16 +73,11 @@ class Scored(Struct, tag="scored", frozen=True, kw_only=True, gc=False, metaclas
     oldest_version: int
     newest_version: int | None = None
     truncated: bool = False
-    energy: float | None = None
+    grad_sq_norm: float | None = msgspec.field(default=None, name="energy")
     extra_cost: float = 0.0
     entropy: float | None = None
     success: bool | None = None
     stand_in: bool = False
-
-    _stored_as: ClassVar = {"grad_sq_norm": "energy"}
-    if TYPE_CHECKING:
-        grad_sq_norm: float | None = None
-        """Squared gradient norm ||grad log pi(response)||^2, or a proxy, in any unit; None while it is not known."""
 
     @property
     def accepted(self) -> bool:
@@ -270,11 +218,10 @@ Exit = Literal[
 """
 
 
-class Member(Struct, HasRolloutId, frozen=True, kw_only=True, gc=False, metaclass=StoredFields):
+class Member(Struct, frozen=True, kw_only=True, gc=False):
     """A scored rollout of a closed group."""
 
-    work: int
-    """Stored name of `rollout_id`; the constructor takes either."""
+    rollout_id: int = msgspec.field(name="work")
     index: int
     reward: float
     tokens: int

@@ -74,7 +74,7 @@ class IncomingRollouts:
                 outcome = msgspec.structs.replace(
                     outcome,
                     entropy=_entropy(payload, outcome.tokens),
-                    energy=None if self._learner_measures else outcome.grad_sq_norm,
+                    grad_sq_norm=None if self._learner_measures else outcome.grad_sq_norm,
                 )
             elif (type(outcome) is Cancelled and stopping) or (type(outcome) is Failed and (stopping or peer.outage)):
                 outcome = Expired(reason="the run was interrupted", tokens=outcome.tokens, interrupted=True)

@@ -35,7 +35,7 @@ class OutgoingMessages:
         found = []
         for _, (first, *others) in groupby(items, attrgetter("group", "step", "prompt")):
             found.append(order := self.order(first))
-            found += [replace(order, work=item.rollout_id, attempt=item.attempt) for item in others]
+            found += [replace(order, rollout_id=item.rollout_id, attempt=item.attempt) for item in others]
         return tuple(found)
 
     def order(self, item: WorkItem) -> m.WorkOrder:
@@ -44,7 +44,7 @@ class OutgoingMessages:
         prepared = self._state.methods.prompts and training
         step, epoch = (item.step, epochs_before(self._state, item.step)) if training else scored_at(self._state)
         return m.WorkOrder(
-            work=item.rollout_id,
+            rollout_id=item.rollout_id,
             attempt=item.attempt,
             prompt=item.prompt,
             prompt_tokens=self._prepared(prompt, item.step, item.group) if prepared else prompt.tokens,
@@ -75,7 +75,7 @@ class OutgoingMessages:
             scale=scale,
             rollouts=tuple(
                 m.TrainRollout(
-                    work=member.rollout_id,
+                    rollout_id=member.rollout_id,
                     reward=member.reward,
                     success=member.success,
                     tokens=b"",

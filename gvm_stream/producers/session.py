@@ -313,7 +313,10 @@ class Session:
         lost += [(request, completion.sampled.size) for request, completion in held.values()]
         lost.sort(key=lambda pair: abs(pair[0].id))  # the members of a group follow each other
         await self._delivery.send(
-            [m.Rollout(work=one.id, attempt=one.attempt, outcome=Failed(reason=reason, tokens=n)) for one, n in lost]
+            [
+                m.Rollout(rollout_id=one.id, attempt=one.attempt, outcome=Failed(reason=reason, tokens=n))
+                for one, n in lost
+            ]
         )
         raise ModelError(reason) from error
 
@@ -332,7 +335,7 @@ class Session:
         else:
             outcome = Cancelled(reason="cancelled by the allocator", tokens=tokens)
         return m.Rollout(
-            work=request.id, attempt=request.attempt, outcome=outcome, extra_tokens=completion.extra_tokens
+            rollout_id=request.id, attempt=request.attempt, outcome=outcome, extra_tokens=completion.extra_tokens
         )
 
     def _is_unusable(self, request: Request, completion: Completion) -> bool:

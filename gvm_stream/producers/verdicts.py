@@ -143,7 +143,7 @@ class Verdicts:
             self._metrics.count("gvm_unscorable", label=verdict.cause)
             outcome = Unscorable(reason=verdict.reason, tokens=tokens, seconds=seconds)
             return m.Rollout(
-                work=request.id,
+                rollout_id=request.id,
                 attempt=request.attempt,
                 outcome=outcome,
                 payload=payload,
@@ -156,7 +156,7 @@ class Verdicts:
         self._metrics.count("gvm_rollouts_truncated", truncated)
         self._metrics.count("gvm_verdicts", label="right" if success else "wrong")
         return m.Rollout(
-            work=request.id,
+            rollout_id=request.id,
             attempt=request.attempt,
             outcome=Scored(
                 reward=verdict.reward,

@@ -13,7 +13,7 @@ from typing import Literal
 import msgspec
 
 from gvm_stream.allocator.monitoring.census import Census
-from gvm_stream.allocator.types import Cancelled, Failed, HasRolloutId, Scored, Unscorable
+from gvm_stream.allocator.types import Cancelled, Failed, Scored, Unscorable
 from gvm_stream.reward_signal import RewardScale, is_success
 
 PROTOCOL = 4
@@ -175,10 +175,10 @@ class Loaded(Message, tag="loaded", frozen=True, kw_only=True):
     version: int
 
 
-class Rollout(Message, HasRolloutId, tag="rollout", frozen=True, kw_only=True):
+class Rollout(Message, tag="rollout", frozen=True, kw_only=True):
     """The outcome of one work item at a producer."""
 
-    work: int
+    rollout_id: int = msgspec.field(name="work")
     attempt: int
     outcome: Scored | Unscorable | Cancelled | Failed
     payload: memoryview = memoryview(b"")
@@ -513,10 +513,10 @@ class ImageChunk(Message, tag="image", frozen=True, kw_only=True):
     """True if the file has the digest of the request, and is therefore not sent."""
 
 
-class WorkOrder(Message, HasRolloutId, frozen=True, kw_only=True):
+class WorkOrder(Message, frozen=True, kw_only=True):
     """A work item with everything that a producer needs for it."""
 
-    work: int
+    rollout_id: int = msgspec.field(name="work")
     attempt: int
     prompt: str
     prompt_tokens: bytes
@@ -566,10 +566,10 @@ class NewWeights(Message, tag="weights", frozen=True, kw_only=True):
     weights: WeightsInfo
 
 
-class TrainRollout(Message, HasRolloutId, frozen=True, kw_only=True):
+class TrainRollout(Message, frozen=True, kw_only=True):
     """One rollout of a training batch."""
 
-    work: int
+    rollout_id: int = msgspec.field(name="work")
     reward: float
     tokens: bytes
     logprobs: bytes

@@ -45,7 +45,7 @@ def train(allocator, steps, tokens=10):
             )
             allocator.tell(item.rollout_id, 0, outcome)
         batches.append(allocator.batch(step))
-        allocator.commit(step, step + 1, {Disposition.TRAINED: [m.work for g in batches[-1] for m in g.members]})
+        allocator.commit(step, step + 1, {Disposition.TRAINED: [m.rollout_id for g in batches[-1] for m in g.members]})
     return batches
 
 

@@ -27,7 +27,6 @@ def documented(docstring):
 
 
 def check_methods(node, public=None):
-    """Read the source, because `gvm_stream.compat` adds released keywords to the signatures of imported methods."""
     for method in node.body:
         if isinstance(method, ast.FunctionDef) and (method.name == "__init__" or not method.name.startswith("_")):
             if method.name == "__init__" and node.name in ONLY_RETURNED:

@@ -60,7 +60,7 @@ def in_the_middle() -> OnlineAllocator:
 def test_an_outcome_that_is_none_changes_nothing(bad: Outcome, sentence: str) -> None:
     a = in_the_middle()
     before = state(a)
-    work = a.ledger.running()[0].work
+    work = a.ledger.running()[0].rollout_id
     with pytest.raises(ValueError, match=f"rollout {work}: {sentence}"):
         a.tell(work, 0, bad)
     assert state(a) == before

@@ -158,7 +158,7 @@ def test_a_rollout_without_a_verdict_is_worth_nothing_and_teaches_nothing() -> N
     assert np.array_equal(advantages[2:] != 0, ~np.isnan(rewards[2:]))
     assert not advantages[:2].any()
     assert weights.tolist() == [0.0] * 2 + [1.0] * 10
-    assert groups.allocator.explain(prompts[0]).visits == 0
+    assert groups.allocator.explain(prompts[0]).groups == 0
 
 
 def test_sampling_may_be_max_lag_steps_ahead_and_finishes_in_order() -> None:
@@ -169,8 +169,8 @@ def test_sampling_may_be_max_lag_steps_ahead_and_finishes_in_order() -> None:
         groups.step()
     rewards = np.tile([0.0, 0.0, 0.0, 1.0], (12, 1))
     groups.finish(rewards, np.full((12, 4), 10))
-    assert {groups.allocator.explain(prompt).visits for prompt in first} == {1}
-    assert {groups.allocator.explain(prompt).visits for prompt in second} == {0}
+    assert {groups.allocator.explain(prompt).groups for prompt in first} == {1}
+    assert {groups.allocator.explain(prompt).groups for prompt in second} == {0}
     assert len(groups.step()) == 12
 
 

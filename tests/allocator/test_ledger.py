@@ -51,12 +51,12 @@ class Reports(RuleBasedStateMachine):
     @rule(target=items, item=items)
     def try_again(self, item: WorkItem) -> object:
         latest = self.latest[item.rollout_id]
-        if (latest.work, latest.attempt) not in self.ended:
+        if (latest.rollout_id, latest.attempt) not in self.ended:
             with pytest.raises(ValueError, match="still running"):
                 self.ledger.reissue(latest)
             return multiple()
         again = self.latest[item.rollout_id] = self.ledger.reissue(latest)
-        assert (again.work, again.attempt) == (latest.work, latest.attempt + 1)
+        assert (again.rollout_id, again.attempt) == (latest.rollout_id, latest.attempt + 1)
         return again
 
     @rule(item=items, outcome=outcomes)
@@ -106,20 +106,20 @@ def test_attempts_and_tokens_are_conserved_whatever_is_reported_when() -> None:
 def test_a_second_attempt_is_not_ended_by_the_report_of_the_first() -> None:
     ledger = Ledger()
     first = issue(ledger)
-    ledger.finish(first.work, 0, Expired(reason="silent", tokens=7))
+    ledger.finish(first.rollout_id, 0, Expired(reason="silent", tokens=7))
     second = ledger.reissue(first)
     late = Scored(reward=1.0, tokens=30, seconds=1.0, oldest_version=0)
-    assert ledger.finish(first.work, 0, late) == Receipt(Reception.DUPLICATE, None, 23)
-    assert ledger.finish(first.work, 0, late) == Receipt(Reception.DUPLICATE, None, 0)
+    assert ledger.finish(first.rollout_id, 0, late) == Receipt(Reception.DUPLICATE, None, 23)
+    assert ledger.finish(first.rollout_id, 0, late) == Receipt(Reception.DUPLICATE, None, 0)
     assert ledger.running() == [second]
-    assert ledger.finish(first.work, 1, late) == Receipt(Reception.ACCEPTED, second, 30)
+    assert ledger.finish(first.rollout_id, 1, late) == Receipt(Reception.ACCEPTED, second, 30)
     assert (ledger.issued, ledger.num_running, ledger.duplicates) == (2, 0, 2)
 
 
 def test_two_ledgers_of_opposite_stride_share_no_identity() -> None:
     up, down = Ledger(), Ledger(stride=-1)
-    assert [issue(up).work for _ in range(3)] == [1, 2, 3]
-    assert [issue(down).work for _ in range(3)] == [-1, -2, -3]
+    assert [issue(up).rollout_id for _ in range(3)] == [1, 2, 3]
+    assert [issue(down).rollout_id for _ in range(3)] == [-1, -2, -3]
     end = Failed(reason="error")
     assert down.finish(1, 0, end).reception is Reception.UNKNOWN
     assert down.finish(-4, 0, end).reception is Reception.UNKNOWN
@@ -174,18 +174,18 @@ def test_a_loaded_account_is_the_saved_one_until_what_is_pending_is_written_off(
 def test_a_loaded_ledger_continues_where_the_saved_one_was() -> None:
     ledger = Ledger()
     first, second, third = (issue(ledger) for _ in range(3))
-    ledger.finish(first.work, 0, Expired(reason="silent", tokens=7))
-    ledger.finish(second.work, 0, Cancelled(reason="stop", tokens=2))
+    ledger.finish(first.rollout_id, 0, Expired(reason="silent", tokens=7))
+    ledger.finish(second.rollout_id, 0, Cancelled(reason="stop", tokens=2))
     ledger.finish(99, 0, Failed(reason="whose?"))
     loaded = Ledger()
     loaded.load_state_dict(msgspec.msgpack.decode(msgspec.msgpack.encode(ledger.state_dict())))
     assert loaded.state_dict() == ledger.state_dict()
     assert loaded.conserved()
     assert loaded.running() == [third]
-    assert (loaded.attempt_of(third.work), loaded.attempt_of(first.work)) == (0, None)
-    assert (loaded.item(third.work), loaded.item(first.work), loaded.tokens) == (third, None, 9)
-    assert loaded.finish(first.work, 0, Failed(reason="late", tokens=9)) == Receipt(Reception.DUPLICATE, None, 2)
-    assert issue(loaded).work == 4
+    assert (loaded.item(third.rollout_id).attempt, loaded.item(first.rollout_id)) == (0, None)
+    assert (loaded.item(third.rollout_id), loaded.item(first.rollout_id), loaded.tokens) == (third, None, 9)
+    assert loaded.finish(first.rollout_id, 0, Failed(reason="late", tokens=9)) == Receipt(Reception.DUPLICATE, None, 2)
+    assert issue(loaded).rollout_id == 4
 
 
 def test_only_so_many_expired_attempts_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:

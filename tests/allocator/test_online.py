@@ -170,16 +170,16 @@ def test_a_down_sampled_group_keeps_all_members_but_trains_on_few() -> None:
 def test_a_grad_sq_norm_may_come_after_the_verdict_and_until_the_batch_is_committed() -> None:
     a = allocator(max_lag=0)
     items = a.ask(6, 0)
-    assert not a.observe_grad_sq_norm(items[0].work, 4.0)  # no verdict yet
+    assert not a.observe_grad_sq_norm(items[0].rollout_id, 4.0)  # no verdict yet
     tell_all(a, items[:3], scored(energy=None))
     tell_all(a, items[3:], scored(energy=1.0))
     before = a.explain(items[0].prompt).grad_sq_norm_success
-    assert a.observe_grad_sq_norm(items[0].work, 400.0)
+    assert a.observe_grad_sq_norm(items[0].rollout_id, 400.0)
     assert a.explain(items[0].prompt).grad_sq_norm_success > before
-    assert not a.observe_grad_sq_norm(items[0].work, 4.0)
-    assert not a.observe_grad_sq_norm(items[3].work, 4.0)
+    assert not a.observe_grad_sq_norm(items[0].rollout_id, 4.0)
+    assert not a.observe_grad_sq_norm(items[3].rollout_id, 4.0)
     train(a, 1)
-    assert not a.observe_grad_sq_norm(items[1].work, 4.0)
+    assert not a.observe_grad_sq_norm(items[1].rollout_id, 4.0)
 
 
 # --- the end, and after it ---

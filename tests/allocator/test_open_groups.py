@@ -39,7 +39,7 @@ def test_groups_close_with_their_last_rollout_and_keep_launch_order() -> None:
     assert a.batch(0) == told[5] + told[2]
     for group in a.batch(0) or ():
         assert [(m.index, m.reward) for m in group.members] == [(0, 0.0), (1, 0.5), (2, 1.0)]
-        assert [m.tokens for m in group.members] == [m.work for m in group.members]
+        assert [m.tokens for m in group.members] == [m.rollout_id for m in group.members]
         assert [m.coefficient for m in group.members] == [-0.25, 0.0, 0.25]
         assert (group.planned, group.weight, group.shadow) == (3, 1.0, False)
         assert (group.successes, group.failures, group.versions) == (2, 1, (0, 0))
@@ -51,14 +51,14 @@ def test_a_failed_rollout_is_tried_again_and_then_counts_as_failed() -> None:
     tell_all(a, items[1:], scored())
     for attempt in range(3):
         assert a.batch(0) is None
-        told = a.tell(items[0].work, attempt, Failed(reason="error", tokens=4))
+        told = a.tell(items[0].rollout_id, attempt, Failed(reason="error", tokens=4))
         again = a.ask(10, 0)
         assert [(item.rollout_id, item.attempt) for item in again] == (
-            [(items[0].work, attempt + 1)] if attempt < 2 else []
+            [(items[0].rollout_id, attempt + 1)] if attempt < 2 else []
         )
     (group,) = told.closed
     assert [m.index for m in group.members] == [1, 2]
-    assert a.tell(items[0].work, 2, scored()).reception is Reception.DUPLICATE
+    assert a.tell(items[0].rollout_id, 2, scored()).reception is Reception.DUPLICATE
     assert (a.account.tokens[Disposition.FAILED], a.account.rollouts[Disposition.FAILED]) == (12, 3)
     assert a.quarantined == []
 
@@ -93,8 +93,8 @@ def test_rounds_launched_ahead_are_cancelled_or_drained_and_never_trained_on(on_
     told = tell(a, items[0], scored(1.0))
     (group,) = told.closed
     assert [m.index for m in group.members] == [0, 1]
-    assert group.unused == (items[4].work,)
-    running = tuple((items[i].work, 0) for i in (2, 3, 5))
+    assert group.unused == (items[4].rollout_id,)
+    running = tuple((items[i].rollout_id, 0) for i in (2, 3, 5))
     assert told.cancel == (running if on_close == "cancel" else ())
     train(a, 1)
     position = a.prompts.position[items[0].prompt]
@@ -116,8 +116,8 @@ def test_a_dropped_group_is_not_trained_on_and_what_runs_of_it_is_cancelled() ->
     tell(a, items[1], Failed(reason="crash"))  # waits to be made again
     told = a.drop(items[0].group, "too late")
     (group,) = told.closed
-    assert (group.members, group.unused, group.reason) == ((), (items[0].work,), "too late")
-    assert told.cancel == ((items[2].work, 0),)
+    assert (group.members, group.unused, group.reason) == ((), (items[0].rollout_id,), "too late")
+    assert told.cancel == ((items[2].rollout_id, 0),)
     assert a.account.tokens[Disposition.ZERO_SIGNAL] == 10
     assert a.ask(9, 0) == []
     assert tell(a, items[2], scored()).kept is False

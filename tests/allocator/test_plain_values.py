@@ -9,7 +9,7 @@ from tests.support.allocator_host import allocator, scored, state, tell_all
 
 VALUES = {
     "reward": 1.0, "tokens": 5, "seconds": 0.5, "oldest_version": 0, "newest_version": 1, "truncated": False,
-    "energy": 2.0, "extra_cost": 0.0, "entropy": 0.5, "success": True, "stand_in": False,
+    "grad_sq_norm": 2.0, "extra_cost": 0.0, "entropy": 0.5, "success": True, "stand_in": False,
 }  # fmt: skip
 
 

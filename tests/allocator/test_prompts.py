@@ -111,7 +111,7 @@ def test_what_was_said_of_a_prompt_goes_with_it_when_a_new_one_takes_its_seat() 
     a.quarantine("s1")
     assert prompts_of(run_steps(a, 2)) == [["s2"], ["s3"]]
     assert (a.retired, a.quarantined) == ([], [])
-    assert a.explain("s2").visits == a.explain("s3").visits == 1
+    assert a.explain("s2").groups == a.explain("s3").groups == 1
     with pytest.raises(KeyError, match="s0"):
         a.explain("s0")
 

@@ -94,7 +94,7 @@ def in_order(a: OnlineAllocator, chance: random.Random | None) -> list[ClosedGro
         item = running.pop(0 if chance is None else chance.randrange(len(running)))
         fixed = random.Random(f"{item.prompt} {item.index}")
         tokens, reward, faulty = fixed.randint(1, 30), float(fixed.random() < 0.4), fixed.random() < 0.2
-        outcome: Outcome = Scored(reward=reward, tokens=tokens, seconds=1.0, oldest_version=0, energy=2.0)
+        outcome: Outcome = Scored(reward=reward, tokens=tokens, seconds=1.0, oldest_version=0, grad_sq_norm=2.0)
         if faulty:
             outcome = Unscorable(reason="?", tokens=tokens, seconds=1.0)
         told = a.tell(item.rollout_id, 0, outcome)

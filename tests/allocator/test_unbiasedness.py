@@ -7,8 +7,10 @@ from collections.abc import Callable
 import numpy as np
 import pytest
 
-from gvm_stream.allocator import coefficients, stopping
+from gvm_stream.allocator import coefficients
 from gvm_stream.allocator.arrays import Floats, Ints
+from gvm_stream.allocator.published import coefficients as published
+from gvm_stream.allocator.published import stopping
 from gvm_stream.allocator.published.stopping import PosteriorRule, Rule, StoppingRule, implied_objective
 from tests.support.effort import few
 
@@ -80,11 +82,11 @@ def raft(rewards: Floats, rule: StoppingRule) -> Floats:
 
 
 def released(rewards: Floats, rule: StoppingRule) -> Floats:
-    return coefficients.pool_baseline(rewards, keep=4)
+    return published.pool_baseline(rewards, keep=4)
 
 
 def down_sampled(rewards: Floats, rule: StoppingRule) -> Floats:
-    return coefficients.down_sample(coefficients.class_conditional(rewards, rule), rewards, keep=4)
+    return published.down_sample(published.class_conditional(rewards, rule), rewards, keep=4)
 
 
 @pytest.mark.parametrize("p", few([0.05, 0.3, 0.9], [0.3]))
@@ -92,9 +94,9 @@ def down_sampled(rewards: Floats, rule: StoppingRule) -> Floats:
     ("rule", "estimator"),
     [
         (Rule(8), rloo),
-        (BALANCED, coefficients.class_conditional),
+        (BALANCED, published.class_conditional),
         (BALANCED, down_sampled),
-        (NEYMAN, coefficients.class_conditional),
+        (NEYMAN, published.class_conditional),
         (NEYMAN, down_sampled),
     ],
 )

@@ -114,7 +114,7 @@ def test_a_producer_restarted_replaces_itself_and_its_work_is_issued_again() -> 
     old.gone = True
     new = Producer(stage, "p", epoch=2)
     stage.deliver()
-    assert [(order.work, order.attempt) for order, _ in new.orders.values()] == [(work, 1) for work in lost]
+    assert [(order.rollout_id, order.attempt) for order, _ in new.orders.values()] == [(work, 1) for work in lost]
     ghost = Producer(stage, "p", epoch=1)
     stage.deliver()
     assert ghost.all(m.Refused) == [m.Refused(reason="producer p has been restarted since")]

@@ -116,7 +116,9 @@ def test_learner_policy_and_reward_functions_are_told_the_length_of_the_run(run,
 
     stage.play(until=note)
     assert len(learner.model) == pytest.approx(steps, abs=1)
-    orders = [order for work in producer.all(m.Work) for order in work.orders if order.step >= 3 and order.work >= 0]
+    orders = [
+        order for work in producer.all(m.Work) for order in work.orders if order.step >= 3 and order.rollout_id >= 0
+    ]
     assert {order.step for order in orders} >= set(range(3, steps - 1))
     for found in (told[len(told) // 2 :], [one.steps for one in (*orders, *learner.model[3:])]):
         assert found == pytest.approx([len(learner.model)] * len(found), abs=1)
@@ -132,7 +134,7 @@ def test_a_reward_that_reads_the_step_scores_all_evaluations_as_at_the_end(run, 
     stage.restart()
     stage.wait(2.0)
     stage.play()
-    orders = [order for work in producer.all(m.Work) for order in work.orders if order.work < 0]
+    orders = [order for work in producer.all(m.Work) for order in work.orders if order.rollout_id < 0]
     ((step, steps, epoch),) = {(order.step, order.steps, order.epoch) for order in orders}
     assert len(stage.report()["history"]["evaluations"]) == 6
     assert stage.report()["heldout_scored_at"] == [step, epoch] == [steps, steps * 2 / 40]
@@ -198,7 +200,7 @@ def test_a_run_that_never_had_a_signal_or_has_lost_it_fails_with_the_cause(monke
 @pytest.mark.parametrize("released", [False, True])
 def test_the_journal_of_dapo_is_replayed_by_the_rule_that_wrote_it(monkeypatch, released):
     def all_wrong(order, **given):
-        return rollout_of(order, **given | {"reward": -0.1 * (order.work % 2)})
+        return rollout_of(order, **given | {"reward": -0.1 * (order.rollout_id % 2)})
 
     monkeypatch.setattr("tests.support.scripted_peers.rollout_of", all_wrong)
     plain = config(steps=4, policy="dapo", shadow_uniform=0.0)

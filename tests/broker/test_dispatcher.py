@@ -33,7 +33,7 @@ def test_credits_bound_what_a_producer_holds_and_each_report_returns_one() -> No
     assert d.tell(peer, rollout_of(first[2])) == []
     assert (peer.credits, sorted(peer.leases), d.state.reported[peer.key]) == (1, [-4, -2, -1], 3)
     (fifth,) = d.orders(peer)
-    assert (fifth.work, peer.credits, d.state.num_running) == (1, 0, 4)
+    assert (fifth.rollout_id, peer.credits, d.state.num_running) == (1, 0, 4)
     peer.slots = 2  # fewer than it has
     assert (peer.credits, d.orders(peer)) == (0, [])
 
@@ -42,7 +42,7 @@ def test_orders_carry_what_a_producer_needs_and_evaluation_goes_first() -> None:
     d, peer = Desk(config()), producer()
     got = d.orders(peer)
     assert [order.prompt for order in got[:4]] == [f"heldout-{row}" for row in (1, 2, 3, 4)]
-    assert [order.work for order in got] == [-1, -2, -3, -4, 1, 2, 3, 4, 5, 6]
+    assert [order.rollout_id for order in got] == [-1, -2, -3, -4, 1, 2, 3, 4, 5, 6]
     for order in got:
         split, row = order.prompt.split("-")
         assert np.frombuffer(order.prompt_tokens, "<i4").tolist() == [len(split), int(row)]
@@ -75,17 +75,17 @@ def test_a_batch_has_its_rollouts_in_launch_order_with_their_payload() -> None:
     got = d.training(peer)
     assert d.dispatcher.batch(0) is None
     for order in reversed(got):
-        d.tell(peer, rollout_of(order, reward=order.work % 2, tokens=order.work))
+        d.tell(peer, rollout_of(order, reward=order.rollout_id % 2, tokens=order.rollout_id))
     d.commit()
     batch = d.batch()
     assert batch.step == 0
-    assert [[r.work for r in group.rollouts] for group in batch.groups] == [[1, 2, 3], [4, 5, 6]]
+    assert [[r.rollout_id for r in group.rollouts] for group in batch.groups] == [[1, 2, 3], [4, 5, 6]]
     for group, order in zip(batch.groups, (got[0], got[3]), strict=True):
         assert (group.prompt, group.prompt_tokens, group.weight) == (order.prompt, order.prompt_tokens, 1.0)
         for r in group.rollouts:
-            assert np.frombuffer(r.tokens, "<i4").tolist() == [r.work] * r.work
-            assert np.frombuffer(r.logprobs, "<f4").tolist() == [-0.5] * r.work
-            assert (r.reward, r.spans, r.truncated) == (r.work % 2, ((0, 0, r.work),), False)
+            assert np.frombuffer(r.tokens, "<i4").tolist() == [r.rollout_id] * r.rollout_id
+            assert np.frombuffer(r.logprobs, "<f4").tolist() == [-0.5] * r.rollout_id
+            assert (r.reward, r.spans, r.truncated) == (r.rollout_id % 2, ((0, 0, r.rollout_id),), False)
 
 
 def test_the_allocator_learns_the_entropy_of_a_prompt_from_the_log_probs_of_its_sampled_tokens() -> None:
@@ -97,9 +97,9 @@ def test_the_allocator_learns_the_entropy_of_a_prompt_from_the_log_probs_of_its_
     for order in d.training(peer):
         assert d.tell(peer, msgspec.structs.replace(rollout_of(order, tokens=2), payload=payload)) == []
     visited = d.state.allocator.planner.prompt_stats(np.arange(len(d.state.allocator.prompts.ids)), 0)
-    known = visited.entropy[visited.visits > 0]
+    known = visited.entropy[visited.groups > 0]
     assert known == pytest.approx([1.5 * np.log(2)] * 2, abs=1e-6)
-    assert np.isnan(visited.entropy[visited.visits == 0]).all()
+    assert np.isnan(visited.entropy[visited.groups == 0]).all()
 
 
 def test_payloads_stay_until_a_checkpoint_covers_their_batch() -> None:
@@ -140,12 +140,12 @@ def test_rollouts_whose_group_is_over_are_to_be_cancelled_and_their_results_are_
             d.tell(peer, rollout_of(order, reward=i % 2))
     rest = [order for mine in groups.values() for order in mine[4:]]
     assert len(rest) == 8
-    assert d.dispatcher.cancel == {(order.work, 0) for order in rest}
+    assert d.dispatcher.cancel == {(order.rollout_id, 0) for order in rest}
     d.commit()
     assert [[r.coefficient for r in group.rollouts] for group in d.batch().groups] == [[-0.25, 0.25, 0, 0]] * 2
     d.tell(peer, rollout_of(rest[0]))  # it crossed the cancellation
     for order in rest[1:]:
-        d.tell(peer, m.Rollout(work=order.work, attempt=0, outcome=Cancelled(reason="over", tokens=1)))
+        d.tell(peer, m.Rollout(rollout_id=order.rollout_id, attempt=0, outcome=Cancelled(reason="over", tokens=1)))
     d.commit()
     assert len(d.spool.rollouts(0)) == 8
     assert of_tokens(d)[Disposition.CANCELLED] == 3 + 7
@@ -174,7 +174,7 @@ def test_grad_sq_norms_come_from_the_learner_or_from_producers_never_from_both()
         section = LearnerSection(energies="lm_head" if energies == "lm_head" else "off")
         d, peer = Desk(msgspec.structs.replace(config(), learner=section)), producer()
         for order in d.training(peer):
-            d.tell(peer, with_outcome(energy=1e6)(rollout_of(order)))
+            d.tell(peer, with_outcome(grad_sq_norm=1e6)(rollout_of(order)))
         batch = d.dispatcher.batch(0)
         assert batch is not None
         works = rollout_ids_of(batch)
@@ -214,7 +214,7 @@ def test_a_malformed_rollout_counts_as_failed_and_is_tried_again(
     assert d.state.allocator.account.rollouts[Disposition.FAILED] == 1
     assert d.commit().rollouts == {}
     (again,) = d.orders(peer)
-    assert (again.work, again.attempt, again.prompt) == (order.work, 1, order.prompt)
+    assert (again.rollout_id, again.attempt, again.prompt) == (order.rollout_id, 1, order.prompt)
 
 
 def test_of_several_reports_of_one_work_the_payload_is_that_of_the_one_that_counts() -> None:
@@ -239,7 +239,7 @@ def test_expired_work_goes_to_another_producer_and_the_late_result_is_not_used()
     d.dispatcher.expire(stuck, stalled, "no new token", 100.0)
     assert d.orders(stuck) == []  # with credits, but it still has the first attempt
     (again,) = d.orders(stuck, other)
-    assert (again.work, again.attempt, sorted(other.leases), stuck.leases) == (1, 1, [1], {})
+    assert (again.rollout_id, again.attempt, sorted(other.leases), stuck.leases) == (1, 1, [1], {})
     assert d.tell(stuck, rollout_of(got[0], reward=0.0, tokens=9)) == []
     assert (stuck.owed, d.state.allocator.ledger.duplicates) == (set(), 1)
     assert d.dispatcher.batch(0) is None
@@ -254,11 +254,11 @@ def test_expired_work_goes_to_another_producer_and_the_late_result_is_not_used()
 def test_a_stalled_rollout_comes_back_before_its_producer_gets_more() -> None:
     d, peer = Desk(config()), producer(slots=2)
     first, _ = d.orders(peer)
-    d.dispatcher.expire(peer, [peer.leases[first.work]], "no new token", 9.0)
+    d.dispatcher.expire(peer, [peer.leases[first.rollout_id]], "no new token", 9.0)
     peer.slots += 1
     assert d.orders(peer) == []
-    d.tell(peer, m.Rollout(work=first.work, attempt=0, outcome=Cancelled(reason="cancelled", tokens=5)))
-    assert [(order.work, order.attempt) for order in d.orders(peer)] == [(-1, 1), (-3, 0)]
+    d.tell(peer, m.Rollout(rollout_id=first.rollout_id, attempt=0, outcome=Cancelled(reason="cancelled", tokens=5)))
+    assert [(order.rollout_id, order.attempt) for order in d.orders(peer)] == [(-1, 1), (-3, 0)]
     assert d.state.allocator.account.generated == 5
 
 
@@ -269,7 +269,7 @@ def test_released_work_keeps_the_tokens_last_reported() -> None:
     d.dispatcher.release(dead, "silent for 10 s", 9.0)
     assert (dead.leases, d.state.num_running, d.state.owners) == ({}, 0, {})
     assert of_tokens(d) == {Disposition.FAILED: 12}
-    assert [(order.work, order.attempt) for order in d.orders(other)] == [(-1, 1), (-2, 1), (-3, 1)]
+    assert [(order.rollout_id, order.attempt) for order in d.orders(other)] == [(-1, 1), (-2, 1), (-3, 1)]
 
 
 def test_evaluation_results_carry_no_payload() -> None:
@@ -288,10 +288,10 @@ def test_what_is_given_up_because_the_run_is_interrupted_is_made_by_the_next_pro
         order, *_ = d.orders(peer)
         d.tell(
             peer,
-            m.Rollout(work=order.work, attempt=0, outcome=Cancelled(reason="stop", tokens=2)),
+            m.Rollout(rollout_id=order.rollout_id, attempt=0, outcome=Cancelled(reason="stop", tokens=2)),
             stopping=stopping,
         )
-        assert [(o.work, o.attempt) for o in d.orders(peer) if o.work < 0] == again
+        assert [(o.rollout_id, o.attempt) for o in d.orders(peer) if o.rollout_id < 0] == again
 
 
 def test_prompts_with_verdicts_that_cannot_be_trusted_are_reported_and_quarantined_if_asked() -> None:
@@ -304,7 +304,7 @@ def test_prompts_with_verdicts_that_cannot_be_trusted_are_reported_and_quarantin
         assert [flaky.prompt for flaky in d.state.flaky.report()] == [first.prompt]
         assert d.state.allocator.quarantined == ([first.prompt] if ask else [])
         unscorable = Unscorable(reason="verifier timeout", tokens=3, seconds=1.0)
-        d.tell(peer, m.Rollout(work=third.work, attempt=third.attempt, outcome=unscorable))
+        d.tell(peer, m.Rollout(rollout_id=third.rollout_id, attempt=third.attempt, outcome=unscorable))
         assert d.state.flaky.report()[0].unscorable == 1
 
 
@@ -334,7 +334,9 @@ def test_a_snapshot_comes_when_the_journal_has_grown(monkeypatch: pytest.MonkeyP
     snapshots = []
     for turn in range(50):
         (order,) = d.orders(peer)  # an entry
-        d.tell(peer, m.Rollout(work=order.work, attempt=order.attempt, outcome=Failed(reason="?")))  # another one
+        d.tell(
+            peer, m.Rollout(rollout_id=order.rollout_id, attempt=order.attempt, outcome=Failed(reason="?"))
+        )  # another one
         if d.commit().snapshot is not None:
             snapshots.append(turn)
     assert snapshots == [18, 39]  # three entries came before

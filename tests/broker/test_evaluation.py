@@ -115,10 +115,10 @@ def test_failures_are_tried_again_and_what_cannot_be_scored_does_not_count_as_wr
 def test_a_late_result_is_not_used_but_its_tokens_are_counted() -> None:
     e = evaluation((0, 0, 1))
     first, second = e.ask(9, 0)
-    e.tell(first.work, 0, Expired(reason="silent", tokens=3))
+    e.tell(first.rollout_id, 0, Expired(reason="silent", tokens=3))
     (again,) = e.ask(9, 0)
-    assert e.tell(first.work, 0, scored(1.0, tokens=9)) == (Reception.DUPLICATE, None)
-    assert e.tell(first.work, 0, scored(1.0, tokens=9)) == (Reception.DUPLICATE, None)
+    assert e.tell(first.rollout_id, 0, scored(1.0, tokens=9)) == (Reception.DUPLICATE, None)
+    assert e.tell(first.rollout_id, 0, scored(1.0, tokens=9)) == (Reception.DUPLICATE, None)
     assert e.tell(-77, 0, scored(1.0)) == (Reception.UNKNOWN, None)
     (result,) = tell_all(e, [again, second], scored(0.0), scored(0.0))
     assert result.rewards == [0.0, 0.0]

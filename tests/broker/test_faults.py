@@ -173,7 +173,7 @@ class Faults(RuleBasedStateMachine):
 
     @rule(name=names, work=st.integers(-9, 40), attempt=st.integers(0, 2))
     def report_what_is_not_its_own(self, name: str, work: int, attempt: int) -> None:
-        order = m.WorkOrder(work=work, attempt=attempt, prompt="train-1", prompt_tokens=b"", answer="")
+        order = m.WorkOrder(rollout_id=work, attempt=attempt, prompt="train-1", prompt_tokens=b"", answer="")
         producer = self.producers[name]
         if work not in producer.orders:
             producer.report([rollout_of(order, tokens=abs(work))])
@@ -236,7 +236,7 @@ class Faults(RuleBasedStateMachine):
             trained += max(0, len(rollouts) - 1)  # the first of a batch counts as without signal
             for r in rollouts:
                 assert len(r.tokens) == len(r.logprobs)
-                assert set(memoryview(r.tokens).cast("i")) <= {r.work}
+                assert set(memoryview(r.tokens).cast("i")) <= {r.rollout_id}
         assert report["rollouts_by_fate"].get(Disposition.TRAINED, 0) == trained
 
 

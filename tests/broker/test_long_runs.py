@@ -71,7 +71,7 @@ def test_a_rollout_of_an_unknown_or_outdated_version_is_made_again(version):
     order, _ = next(iter(producer.orders.values()))
     producer.report([rollout_of(order, version=version)])
     stage.deliver()
-    assert (stage.broker.context.refused, producer.in_flight[order.work]) == (1, 1)
+    assert (stage.broker.context.refused, producer.in_flight[order.rollout_id]) == (1, 1)
     with pytest.raises(ValueError, match="version 99"):
         stage.broker.dispatcher.state.lag(99, 2)
 

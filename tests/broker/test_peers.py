@@ -24,7 +24,7 @@ def peer(role: Role = "producer", name: str = "p", epoch: int = 1, *, joined_at:
 
 def item(work: int, attempt: int = 0) -> WorkItem:
     return WorkItem(
-        work=work, attempt=attempt, group=0, prompt="train-1", index=0, step=0, min_version=0, reason="test"
+        rollout_id=work, attempt=attempt, group=0, prompt="train-1", index=0, step=0, min_version=0, reason="test"
     )
 
 

@@ -56,7 +56,8 @@ def test_rollouts_of_work_that_was_never_issued_are_counted_and_cost_nothing() -
     stage, _, (producer,) = ready(config(), p=4)
     stage.deliver()
     ended = [
-        m.Rollout(work=work, attempt=-1, outcome=Failed(reason="?", tokens=9)) for work in (0, 99, 2**63, -(2**63))
+        m.Rollout(rollout_id=work, attempt=-1, outcome=Failed(reason="?", tokens=9))
+        for work in (0, 99, 2**63, -(2**63))
     ]
     stage.broker.receive(producer.identity, m.RolloutReport(seq=1, rollouts=tuple(ended)), stage.now)
     stage.turn(snapshot=True)
@@ -163,9 +164,9 @@ def test_a_rollout_whose_attempts_all_fail_is_left_out_and_the_batch_continues()
     stage.deliver()
     while producer.orders:
         order, _ = next(iter(producer.orders.values()))
-        if order.work == 2:
+        if order.rollout_id == 2:
             failed = Failed(reason="out of memory", tokens=1)
-            producer.report([m.Rollout(work=2, attempt=order.attempt, outcome=failed)])
+            producer.report([m.Rollout(rollout_id=2, attempt=order.attempt, outcome=failed)])
         else:
             producer.finish()
         stage.deliver()

@@ -107,7 +107,9 @@ def test_an_unusable_rollout_is_not_kept():
     stage, _, (producer,) = ready(config(steps=1), p=4)
     stage.deliver()
     order, _ = next(iter(producer.orders.values()))
-    spoilt = m.Rollout(work=order.work, attempt=order.attempt, outcome=Unscorable(reason="", tokens=-1, seconds=0.0))
+    spoilt = m.Rollout(
+        rollout_id=order.rollout_id, attempt=order.attempt, outcome=Unscorable(reason="", tokens=-1, seconds=0.0)
+    )
     producer.report([spoilt])
     stage.deliver()
     assert stage.broker.samples.take(stage.broker.dispatcher.state) == []

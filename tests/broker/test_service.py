@@ -166,7 +166,7 @@ async def test_a_hello_that_does_not_fit_is_refused_with_the_reason(tmp_path: Pa
 async def test_messages_that_are_not_for_a_role_or_about_unknown_work_are_counted(tmp_path: Path) -> None:
     async with service(tmp_path) as running, running.peer("producer") as producer:
         await producer.say(TO_ALLOCATOR["batch_request"], TO_ALLOCATOR["published"])
-        order = m.WorkOrder(work=77, attempt=0, prompt="train-1", prompt_tokens=b"", answer="")
+        order = m.WorkOrder(rollout_id=77, attempt=0, prompt="train-1", prompt_tokens=b"", answer="")
         assert await producer.ask(
             m.RolloutReport(seq=1, rollouts=(rollout_of(order, version=WEIGHTS.version),))
         ) == m.Received(seq=1)

@@ -44,7 +44,7 @@ def uniform_steps(world: World, steps: int, rollouts: int = ROLLOUTS, weight: fl
             correct |= {first + j: one.correct for j, one in enumerate(drawn)}
             members = tuple(
                 Member(
-                    work=first + j,
+                    rollout_id=first + j,
                     index=j,
                     reward=float(one.accepted),
                     tokens=one.tokens,

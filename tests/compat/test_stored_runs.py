@@ -68,10 +68,10 @@ def test_a_run_of_the_first_release_continues_whole(run: Path) -> None:
         assert saved.journal
         assert saved.lost_batches == 0
         recover(state, saved.snapshot, saved.journal)
-        settled = state.allocator.settled_steps
+        settled = state.allocator.committed_steps
         batch = state.allocator.batch(settled)
         if batch is not None:  # complete, not trained on yet
-            works = {member.work for group in batch for member in group.members}
+            works = {member.rollout_id for group in batch for member in group.members}
             assert works <= spool.rollouts(settled).keys()
         assert spool.batch(settled - 1) is not None
     assert settled == SETTLED
@@ -83,7 +83,7 @@ def test_a_run_of_the_first_release_continues_whole(run: Path) -> None:
     assert running
     for item in running:
         state.allocator.tell(
-            item.work, item.attempt, Scored(reward=1.0, tokens=9, seconds=0.0, oldest_version=item.min_version)
+            item.rollout_id, item.attempt, Scored(reward=1.0, tokens=9, seconds=0.0, oldest_version=item.min_version)
         )
     assert state.allocator.batch(settled) is not None
 

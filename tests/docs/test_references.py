@@ -9,7 +9,6 @@ from importlib import import_module
 
 import pytest
 
-from gvm_stream.compat.aliases import RENAMED
 from tests.support import ROOT
 
 SCRIPT = runpy.run_path(str(ROOT / "ops" / "references.py"))
@@ -22,11 +21,10 @@ def test_a_reference_is_up_to_date(page: str) -> None:
 
 
 @pytest.mark.parametrize("module", [name for name in SCRIPT["PUBLIC"] if not name.startswith("integrations")])
-def test_public_names_can_be_imported_and_are_no_aliases(module: str) -> None:
+def test_public_names_can_be_imported(module: str) -> None:
     names = set(SCRIPT["public_names"](module))
     assert names
     assert names <= set(vars(import_module(f"gvm_stream.{module}")))
-    assert not names & RENAMED.get(module, {}).keys()
 
 
 def test_an_example_that_a_docstring_announces_is_in_the_reference() -> None:

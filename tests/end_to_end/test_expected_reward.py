@@ -79,7 +79,7 @@ def whole_run(keys, shares, wrong_verdicts, policy, batches=100, seed=0):
         def outcome(item, chances=chances, answers=answers):
             answers[item.rollout_id] = answer = rng.choice(len(chances), p=chances)
             reward = float((answer == right[int(item.prompt[6:])]) != (rng.random() < wrong_verdicts))
-            return {"reward": reward, "energy": float(1 - chances[answer]) ** 2}
+            return {"reward": reward, "grad_sq_norm": float(1 - chances[answer]) ** 2}
 
         closed = played(state, outcome)
         advantages = state.methods.advantage.of_batch(sampled(state, outcome))

@@ -130,7 +130,7 @@ def make_believe(config: Config) -> None:
     """A producer that is let in, and reports three rollouts that it was never asked for."""
     with Stranger(config.stream, "braggart") as braggart:
         assert isinstance(braggart.answer_to(hello(config, "braggart")), m.Welcome)
-        rollouts = m.RolloutReport(seq=1, rollouts=(msgspec.structs.replace(ROLLOUT, work=10**9),) * 3)
+        rollouts = m.RolloutReport(seq=1, rollouts=(msgspec.structs.replace(ROLLOUT, rollout_id=10**9),) * 3)
         braggart.send(encode(TO_ALLOCATOR["step_done"]))
         assert braggart.answer_to(rollouts) == m.Received(seq=1)
         braggart.send(encode(m.Goodbye(reason="enough")))

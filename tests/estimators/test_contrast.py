@@ -7,8 +7,7 @@ import pytest
 import torch
 from torch.nn.functional import logsigmoid
 
-from gvm_stream.compat.removed import choose
-from gvm_stream.estimators.advantages import Group, Measured
+from gvm_stream.estimators.advantages import ADVANTAGES, Group, Measured
 from gvm_stream.estimators.contrast import GroupAlignment
 
 
@@ -42,5 +41,4 @@ def test_a_pair_that_is_far_apart_counts_no_more_and_does_not_overflow() -> None
 
 
 def test_the_configuration_names_it() -> None:
-    advantage, _ = choose("dypo", {"beta": 2.0}, "pg", {})
-    assert advantage == GroupAlignment(beta=2.0)
+    assert ADVANTAGES.make("dypo", {"beta": 2.0}) == GroupAlignment(beta=2.0)

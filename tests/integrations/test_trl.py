@@ -81,10 +81,10 @@ for names, finished, advantages in zip(seen, given, used, strict=True):
     assert all(len(set(names[i : i + 4])) == 1 for i in range(0, 32, 4))
     assert torch.allclose(advantages.double(), 7 / 8 * torch.from_numpy(finished.advantages).flatten())
     assert advantages.abs().sum() > 0
-print(len(seen), made._groups.allocator.settled_steps, made.state.global_step)
+print(len(seen), made._groups.allocator.committed_steps, made.state.global_step)
 made = trainer({str(tmp_path)!r}, 8)
 made.train(resume_from_checkpoint=True)
-print(made._groups.allocator.settled_steps, made.state.global_step)
+print(made._groups.allocator.committed_steps, made.state.global_step)
 from gvm_stream.allocator import Rollouts, Settings
 odd = []
 def only_odd_vary(answer, **_):

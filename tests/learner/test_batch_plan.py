@@ -39,7 +39,7 @@ def test_each_group_is_centred_by_itself_whatever_its_size() -> None:
 
 def test_rollouts_that_subsampling_has_left_out_have_their_own_disposition_and_change_no_weight() -> None:
     out, kept = (msgspec.structs.replace(rollout(3, 1.0), coefficient=0.0, left_out=True), {"coefficient": 0.75})
-    mixed = group(1, msgspec.structs.replace(rollout(1, 1.0), **kept), msgspec.structs.replace(out, work=2))
+    mixed = group(1, msgspec.structs.replace(rollout(1, 1.0), **kept), msgspec.structs.replace(out, rollout_id=2))
     plan = planned([mixed, group(2, out)], replace(RLOO, advantage=Allocated()), 1)
     assert [(r.rollout_id, r.advantage * r.loss_weight) for r in plan.rows] == [(1, 0.75 / 2)]
     assert plan.fates == {"trained": (1,), "zero_signal": (), "stale": (), "left_out": (2, 3)}
@@ -222,7 +222,7 @@ def broken(
     coefficient: float = 0.0,
 ) -> TrainRollout:
     return TrainRollout(
-        work=8,
+        rollout_id=8,
         reward=reward,
         tokens=tokens,
         logprobs=logprobs,

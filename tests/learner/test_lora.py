@@ -14,7 +14,8 @@ from transformers import AutoModelForCausalLM
 
 from gvm_stream.config import LearnerSection
 from gvm_stream.errors import ConfigError
-from gvm_stream.learner.lora import add_adapter, merged_weights
+from gvm_stream.learner.lora import add_adapter
+from gvm_stream.models.adapters import iter_weights, plain_name
 from gvm_stream.weights.canary import canary_logprobs
 from tests.support import ROOT
 from tests.support.learner_deaths import DIES_AT, EVERY, STEPS, batches, died, learner
@@ -70,7 +71,8 @@ def test_weights_with_an_adapter_have_the_names_and_shapes_of_those_without() ->
         for name in ("self_attn.q_proj", "mlp.down_proj")
         for part in "AB"
     }
-    merged = merged_weights(model)
+    merged = {plain_name(name): tensor for name, tensor in model.state_dict().items() if ".lora_" not in name}
+    merged |= dict(iter_weights(model))
     assert merged.keys() == before.keys()
     assert all(torch.equal(merged[name], tensor) for name, tensor in before.items())
 

@@ -39,7 +39,7 @@ def test_the_measured_variance_is_that_of_repeated_groups(off_policy, size):
     trainer, measured = trainer_of(model, lr=1e-12, max_logprob_mismatch=9.0), []
     for batch in rng.choice(12, (12, 6, size), p=chances):
         groups = [
-            group(n, *(replace(responses[k], work=size * n + j) for j, k in enumerate(ks)))
+            group(n, *(replace(responses[k], rollout_id=size * n + j) for j, k in enumerate(ks)))
             for n, ks in enumerate(batch)
         ]
         measured.append(train(trainer, *groups).stats.variance)

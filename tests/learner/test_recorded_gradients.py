@@ -61,7 +61,7 @@ def batch(step, turns):
         if turns and length > 7:
             spans = ((CONTEXT, 0, 2), (0, 2, 3), (OBSERVED, 3, 4), (1, 4, 5), (CONTEXT, 5, 7), (1, 7, length))
         return TrainRollout(
-            work=next(ids),
+            rollout_id=next(ids),
             reward=reward,
             tokens=tokens(length),
             logprobs=rng.normal(-4.8, 0.2, length).astype("<f4").tobytes(),

@@ -146,7 +146,7 @@ def unrewarded(model: PreTrainedModel, count: int, step: int) -> list[TrainGroup
     groups = []
     for number, (row, chances) in enumerate(zip(ids.numpy().astype("<i4"), logprobs.numpy(), strict=True)):
         only = TrainRollout(
-            work=number,
+            rollout_id=number,
             reward=0.0,
             tokens=row[8:].tobytes(),
             logprobs=chances.tobytes(),

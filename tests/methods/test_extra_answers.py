@@ -238,7 +238,7 @@ async def rollouts(stage: Stage, count: int) -> list[m.Rollout]:
         assert isinstance(message, m.RolloutReport)
         stage.allocator.say(m.Received(seq=message.seq))
         found += message.rollouts
-    return sorted(found, key=lambda rollout: rollout.work)
+    return sorted(found, key=lambda rollout: rollout.rollout_id)
 
 
 async def check_goodbye(stage: Stage, found: list[m.Rollout]) -> None:
@@ -262,7 +262,7 @@ async def test_rollouts_of_a_prompt_share_a_greedy_answer_until_new_weights(tmp_
         found += await rollouts(stage, 1)
         stage.allocator.say(m.Stop(reason="s", final=True))
         await check_goodbye(stage, found)
-    by_work = {rollout.work: rollout for rollout in found}
+    by_work = {rollout.rollout_id: rollout for rollout in found}
     assert {work: answers_of(rollout) for work, rollout in by_work.items()} == {
         **dict.fromkeys((1, 2, 4, 6), (1.0,)),
         -3: (),
@@ -341,7 +341,7 @@ async def test_rollouts_that_wait_for_a_greedy_answer_end_once_with_all_tokens(t
         found = await rollouts(stage, 3)
         kind = Cancelled if end in ("stop", "cancel") else Failed
         assert {type(rollout.outcome) for rollout in found} == {kind}
-        assert [rollout.outcome.tokens for rollout in found if rollout.work < 3] == [2, 2]
+        assert [rollout.outcome.tokens for rollout in found if rollout.rollout_id < 3] == [2, 2]
         if end in ("cancel", "quarantine"):
             stage.allocator.say(m.Stop(reason="s", final=True))
         await check_goodbye(stage, found)
@@ -351,5 +351,5 @@ def test_a_reward_that_is_no_number_is_refused() -> None:
     sent = train_groups.rollout(1, 1.0)
     payload = payload_of(sent.tokens, sent.logprobs, sent.spans, truncated=False, answers=(None, math.inf))
     outcome = Scored(reward=1.0, tokens=2, seconds=0.0, oldest_version=0)
-    ((_, problem),) = open_rollouts([m.Rollout(work=1, attempt=0, outcome=outcome, payload=payload)])
+    ((_, problem),) = open_rollouts([m.Rollout(rollout_id=1, attempt=0, outcome=outcome, payload=payload)])
     assert problem == "rewards [None, inf] of its extra answers, expected finite numbers"

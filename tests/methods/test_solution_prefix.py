@@ -122,7 +122,7 @@ def test_successes_with_a_given_part_do_not_count_for_the_prompt() -> None:
     allocator.visit(1, 1.0, 1.0, 1.0)
     assert state.evidence("train-1") == (0, 3)
     assert state.estimates.posterior(np.array([0]), 1).mean().item() == pytest.approx(before)
-    assert state.estimates.visits(np.array([0])).item() == 2
+    assert state.estimates.groups(np.array([0])).item() == 2
 
 
 @pytest.mark.parametrize("snapshot", [False, True])
@@ -149,7 +149,7 @@ def test_a_group_under_way_keeps_its_start_after_a_kill() -> None:
     before = allocator.orders(1)
     allocator.commit()
     allocator.begin()
-    work = [allocator.dispatcher.state.allocator.ledger.item(order.work) for order in before]
+    work = [allocator.dispatcher.state.allocator.ledger.item(order.rollout_id) for order in before]
     assert [allocator.dispatcher._outgoing.order(item) for item in work if item is not None] == before
     assert len(before[0].prompt_tokens) // 4 == 2 + 20
 
@@ -162,6 +162,6 @@ def test_a_journal_of_an_older_version_draws_the_lengths_it_had() -> None:
     assert older != journal
     allocator.saved = Saved(snapshot=None, journal=[encode_entry(entry) for entry in older])
     allocator.begin()
-    item = allocator.dispatcher.state.allocator.ledger.item(first.work)
+    item = allocator.dispatcher.state.allocator.ledger.item(first.rollout_id)
     assert item is not None
     assert allocator.dispatcher._outgoing.order(item) == first

@@ -20,8 +20,8 @@ from gvm_stream.models.loading import skeleton
 from gvm_stream.models.precision import _Float32Products
 from gvm_stream.producers.engines.transformers.engine import TransformersEngine
 from gvm_stream.producers.engines.transformers.slots import attends_to_all
-from gvm_stream.producers.self_test import learner_logprobs
 from gvm_stream.runner.preflight import TESTED, preflight
+from gvm_stream.sample import Sample
 from tests.support.families import FAMILIES, TEXT, save_family
 from tests.support.matrix.rows import Row
 from tests.support.matrix.short_run import short_config, train_resume_reload
@@ -29,6 +29,12 @@ from tests.support.samples import exact_grad_sq_norms, sample, teacher_of
 from tests.support.tiny_models import random_prompts, requests_for, run
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
+
+
+@torch.no_grad()
+def learner_logprobs(model, request, completion):
+    batch = packing.micro_batch([Sample.of(request.prompt_tokens, completion.tokens, completion.logprobs)])
+    return response_logprobs(model, batch, request.temperature)[0].float().numpy()
 
 
 def micro_batch(tokens):

@@ -35,7 +35,7 @@ class Cable:
 
     def take(self) -> list[list[int]]:
         """Works of every message sent since the last call."""
-        taken = [[rollout.work for rollout in message.rollouts] for message in self.sent]
+        taken = [[rollout.rollout_id for rollout in message.rollouts] for message in self.sent]
         self.sent.clear()
         return taken
 
@@ -50,16 +50,16 @@ class Receiver:
     def receive(self, message: m.RolloutReport) -> int:
         if message.seq == self.last_seq + 1:
             self.last_seq = message.seq
-            self.arrived += [rollout.work for rollout in message.rollouts]
+            self.arrived += [rollout.rollout_id for rollout in message.rollouts]
         return self.last_seq
 
 
 def order(work: int, attempt: int = 0) -> m.WorkOrder:
-    return m.WorkOrder(work=work, attempt=attempt, prompt="p", prompt_tokens=b"", answer="")
+    return m.WorkOrder(rollout_id=work, attempt=attempt, prompt="p", prompt_tokens=b"", answer="")
 
 
 def rollout(work: int, attempt: int = 0) -> m.Rollout:
-    return m.Rollout(work=work, attempt=attempt, outcome=Failed(reason="r"))
+    return m.Rollout(rollout_id=work, attempt=attempt, outcome=Failed(reason="r"))
 
 
 @asynccontextmanager

@@ -87,7 +87,7 @@ def assert_only_sampled_tokens_are_trained_on(config: Config, completions: list[
     """The learner's log-probs are those of sampling, and the other tokens have no influence on the gradient."""
     rollouts = tuple(
         TrainRollout(
-            work=work,
+            rollout_id=work,
             reward=float(work),
             tokens=completion.tokens.astype("<i4").tobytes(),
             logprobs=completion.logprobs.astype("<f4").tobytes(),

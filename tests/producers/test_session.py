@@ -100,7 +100,7 @@ async def test_work_that_was_taken_for_lost_and_is_ordered_again_ends_once_for_e
             message = await stage.allocator.receive()
             assert isinstance(message, m.RolloutReport)
             stage.allocator.say(m.Received(seq=message.seq))
-            ended += [(r.work, r.attempt, type(r.outcome)) for r in message.rollouts]
+            ended += [(r.rollout_id, r.attempt, type(r.outcome)) for r in message.rollouts]
         assert sorted(ended, key=repr) == [(1, 0, Cancelled), (1, 1, Scored), (3, 0, Scored)]
         stage.allocator.say(m.Stop(reason="s", final=True))
     assert stage.result == "s"
@@ -143,7 +143,7 @@ async def test_an_order_that_crosses_the_shutdown_goes_back_too(tmp_path: Path) 
         while not isinstance(message := await stage.allocator.receive(), m.Goodbye):
             assert isinstance(message, m.RolloutReport)
             stage.allocator.say(m.Received(seq=message.seq))
-            found.update((rollout.work, rollout) for rollout in message.rollouts)
+            found.update((rollout.rollout_id, rollout) for rollout in message.rollouts)
     assert found.keys() <= {1, 2}
     assert message.generated_tokens == sum(rollout.outcome.tokens for rollout in found.values())
 
@@ -448,7 +448,7 @@ async def test_responses_are_held_in_an_outage_and_then_scored_or_returned(tmp_p
         stage.allocator.say(m.Received(seq=report.seq))
         (rollout,) = report.rollouts
         assert rollout.outcome.tokens >= len("needs")
-        return rollout.work, type(rollout.outcome)
+        return rollout.rollout_id, type(rollout.outcome)
 
     async with staged(tmp_path, verifier=FAULTS, limit_s=60) as stage:
         await stage.join(stage.weights(0))

@@ -35,7 +35,7 @@ def sequential(rounds: int = 3, prompts: int = 5, **changes: object) -> OnlineAl
 
 
 def scored(reward: float = 1.0, *, tokens: int = 10, version: int = 0, energy: float | None = None) -> Scored:
-    return Scored(reward=reward, tokens=tokens, seconds=1.0, oldest_version=version, energy=energy)
+    return Scored(reward=reward, tokens=tokens, seconds=1.0, oldest_version=version, grad_sq_norm=energy)
 
 
 def tell(a: OnlineAllocator, item: WorkItem, outcome: Outcome) -> TellResult:
@@ -49,7 +49,9 @@ def tell_all(a: OnlineAllocator, items: list[WorkItem], outcome: Outcome) -> lis
 def train(a: OnlineAllocator, version: int) -> tuple[ClosedGroup, ...]:
     groups = a.batch(a.committed_steps)
     assert groups is not None
-    a.commit(a.committed_steps, version, {Disposition.TRAINED: [m.work for group in groups for m in group.members]})
+    a.commit(
+        a.committed_steps, version, {Disposition.TRAINED: [m.rollout_id for group in groups for m in group.members]}
+    )
     return groups
 
 

@@ -205,7 +205,7 @@ class World:
             seconds=1.0,
             oldest_version=version,
             newest_version=chance.choice([None, self.allocator.committed_steps]),
-            energy=chance.choice([None, chance.random() * tokens]),
+            grad_sq_norm=chance.choice([None, chance.random() * tokens]),
             entropy=chance.choice([None, chance.random()]),
         )
 

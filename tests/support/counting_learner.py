@@ -85,7 +85,7 @@ def train(config: Config, feed: Feed, model: Model, root: Path, step_s: float) -
             break
         time.sleep(step_s)
         assert all(rollout.tokens for group in batch.groups for rollout in group.rollouts)
-        works = [rollout.work for group in batch.groups for rollout in group.rollouts]
+        works = [rollout.rollout_id for group in batch.groups for rollout in group.rollouts]
         model.batches.append(works)
         publish_if_new()
         done = m.StepDone(

@@ -29,7 +29,7 @@ class Desk:
         """Orders to train on, after the evaluation that comes first."""
         rest = []
         for order in self.orders(peer):
-            if order.work < 0:
+            if order.rollout_id < 0:
                 self.tell(peer, rollout_of(order, reward=0.0))
             else:
                 rest.append(order)

@@ -50,7 +50,7 @@ def play(prompts=PROMPTS) -> dict[str, object]:
 
 
 def _with_norm(outcome, rng):
-    return replace(outcome, reward=float(outcome.reward), energy=outcome.tokens * rng.random())
+    return replace(outcome, reward=float(outcome.reward), grad_sq_norm=outcome.tokens * rng.random())
 
 
 if __name__ == "__main__":

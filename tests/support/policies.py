@@ -6,6 +6,7 @@ import numpy as np
 
 from gvm_stream.allocator.arrays import Floats
 from gvm_stream.allocator.policies import Coefficient, Outcomes, PromptStats
+from gvm_stream.allocator.policies.stopping_rule import StoppingRule
 from gvm_stream.allocator.statistics.posterior import Posterior
 
 Beta = tuple[float, float]
@@ -41,11 +42,11 @@ def view(
         grad_sq_norm_failure=ones(failure),
         cost=ones(cost),
         weight=ones(weight),
-        visits=np.ones(count, np.int64),
+        groups=np.ones(count, np.int64),
         version=0,
         coefficient=coefficient,
-        least=least,
-        most=most,
+        min_rollouts=least,
+        max_rollouts=most,
         price_factor=price_factor,
         rng=np.random.default_rng(seed),
         entropy=np.full(1, np.nan) if entropy is None else np.array(entropy),
@@ -56,3 +57,8 @@ def view(
 
 def outcomes(*rewards: float) -> Outcomes:
     return Outcomes(np.array(rewards, np.float64), np.ones(len(rewards), np.int64), None)
+
+
+def expected_rollouts(rule: StoppingRule, p: float) -> float:
+    """Return the mean number of rollouts that the rule samples at success probability `p`."""
+    return sum(paths * p**s * (1 - p) ** f * (s + f) for (s, f), paths in rule.ends.items())

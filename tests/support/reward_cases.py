@@ -48,12 +48,14 @@ def outcome_of(kind: str, task: int, rate: float, rng: Random, version: int = 0)
     right, tokens = rng.random() < rate, 100 + int(200 * rng.random())
     if kind == "truncation" and tokens >= 280:
         return Scored(
-            reward=0, success=False, truncated=True, tokens=280, energy=280, seconds=0, oldest_version=version
+            reward=0, success=False, truncated=True, tokens=280, grad_sq_norm=280, seconds=0, oldest_version=version
         )
     if (reward := REWARDS[kind](Response(task, right, tokens, rng.random()))) is None:
         return Unscorable(reason="", tokens=tokens, seconds=0)
     norm = tokens * (NORM_RATIO if right else 1)
-    return Scored(reward=float(reward), success=right, tokens=tokens, energy=norm, seconds=0, oldest_version=version)
+    return Scored(
+        reward=float(reward), success=right, tokens=tokens, grad_sq_norm=norm, seconds=0, oldest_version=version
+    )
 
 
 def error_per_token(kind: str, rate: float, seed: int, prompts: int, batches: int, concentration: float = 4.0) -> float:
@@ -92,7 +94,7 @@ def _moments(kind: str, task: int) -> np.ndarray:
     found = []
     for right in (0, 1):
         outcomes = [outcome_of(kind, task, right, Even(number)) for number in range(2000)]
-        rows = np.array([(1, o.reward, o.success, o.energy) for o in outcomes if isinstance(o, Scored)], float)
+        rows = np.array([(1, o.reward, o.success, o.grad_sq_norm) for o in outcomes if isinstance(o, Scored)], float)
         x, norms = rows[:, :3], rows[:, 3]
         found.append([x.T @ x / len(outcomes), x.T * norms @ x / len(outcomes)])
     return np.moveaxis(found, 0, -1)

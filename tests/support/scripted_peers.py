@@ -71,11 +71,11 @@ def prompt_set(train: int = 40, heldout: int = 5) -> PromptSet:
 
 def rollout_of(order: m.WorkOrder, *, reward: float = 1.0, tokens: int = 3, version: int = 0) -> m.Rollout:
     return m.Rollout(
-        work=order.work,
+        rollout_id=order.rollout_id,
         attempt=order.attempt,
         outcome=Scored(reward=reward, tokens=tokens, seconds=1.0, oldest_version=version),
         payload=pack(
-            np.full(tokens, order.work, "<i4").tobytes(),
+            np.full(tokens, order.rollout_id, "<i4").tobytes(),
             np.full(tokens, -0.5, "<f4").tobytes(),
             ((version, 0, tokens),) if tokens else (),
             truncated=False,
@@ -207,8 +207,8 @@ class Producer(Peer):
                 self._load(message.weights)
             case m.Work():
                 for order in message.orders:
-                    self.orders[order.work] = (order, self.version)
-                    self.in_flight[order.work] = order.attempt
+                    self.orders[order.rollout_id] = (order, self.version)
+                    self.in_flight[order.rollout_id] = order.attempt
                 if self.leaving:
                     self._hand_back()
             case m.Cancel():
@@ -216,8 +216,8 @@ class Producer(Peer):
             case m.Received():
                 while self.sent and self.sent[0].seq <= message.seq:
                     for rollout in self.sent.popleft().rollouts:
-                        if self.in_flight.get(rollout.work) == rollout.attempt:
-                            del self.in_flight[rollout.work]
+                        if self.in_flight.get(rollout.rollout_id) == rollout.attempt:
+                            del self.in_flight[rollout.rollout_id]
                 self._leave_when_empty()
             case m.Stop():
                 self.leaving = message
@@ -237,7 +237,7 @@ class Producer(Peer):
         if not rollouts:
             return
         for rollout in rollouts:
-            self.orders.pop(rollout.work, None)
+            self.orders.pop(rollout.rollout_id, None)
             self.generated += rollout.outcome.tokens
         self.seq += 1
         self.sent.append(m.RolloutReport(seq=self.seq, rollouts=tuple(rollouts)))
@@ -247,14 +247,14 @@ class Producer(Peer):
         """The oldest order is done."""
         order, version = next(iter(self.orders.values()))
         split, row = order.prompt.split("-")
-        reward = int(row) <= 1 + (version > 0) if split == "heldout" else order.work % 2
+        reward = int(row) <= 1 + (version > 0) if split == "heldout" else order.rollout_id % 2
         match kind:
             case "unscorable":
                 outcome = Unscorable(reason="no verdict", tokens=tokens, seconds=1.0)
-                self.report([m.Rollout(work=order.work, attempt=order.attempt, outcome=outcome)])
+                self.report([m.Rollout(rollout_id=order.rollout_id, attempt=order.attempt, outcome=outcome)])
             case "failed":
                 failed = Failed(reason="out of memory", tokens=tokens)
-                self.report([m.Rollout(work=order.work, attempt=order.attempt, outcome=failed)])
+                self.report([m.Rollout(rollout_id=order.rollout_id, attempt=order.attempt, outcome=failed)])
             case _:
                 self.report([rollout_of(order, reward=float(reward), tokens=tokens, version=version)])
 
@@ -269,7 +269,7 @@ class Producer(Peer):
 
     def _cancelled(self, work: int) -> m.Rollout:
         order, _ = self.orders[work]
-        return m.Rollout(work=work, attempt=order.attempt, outcome=Cancelled(reason="", tokens=1))
+        return m.Rollout(rollout_id=work, attempt=order.attempt, outcome=Cancelled(reason="", tokens=1))
 
     def _hand_back(self) -> None:
         self.report([self._cancelled(work) for work in self.orders])

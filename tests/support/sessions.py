@@ -104,9 +104,9 @@ class Stage:
             assert isinstance(message, m.RolloutReport), message
             self.allocator.say(m.Received(seq=message.seq))
             for rollout in message.rollouts:
-                assert rollout.work not in found
+                assert rollout.rollout_id not in found
                 assert open_rollouts([rollout])[0][1] == ""
-                found[rollout.work] = rollout
+                found[rollout.rollout_id] = rollout
         return found
 
 
@@ -116,7 +116,7 @@ def expected_scores(logprob: float) -> m.Canary:
 
 def order(work: int, prompt: str | int, answer: str = "", attempt: int = 0) -> m.WorkOrder:
     tokens = text_tokens(prompt) if isinstance(prompt, str) else np.array([prompt], "<i4").tobytes()
-    return m.WorkOrder(work=work, attempt=attempt, prompt="train-1", prompt_tokens=tokens, answer=answer)
+    return m.WorkOrder(rollout_id=work, attempt=attempt, prompt="train-1", prompt_tokens=tokens, answer=answer)
 
 
 @asynccontextmanager

@@ -38,7 +38,7 @@ def float32(*values: float) -> bytes:
 
 def rollout(work: int, reward: float, length: int = 2, lag: int = 0, coefficient: float = 0.0) -> TrainRollout:
     return TrainRollout(
-        work=work,
+        rollout_id=work,
         reward=reward,
         tokens=int32(*range(10, 10 + length)),
         logprobs=float32(*[-0.5] * length),

@@ -57,7 +57,7 @@ def rollout(
 ) -> TrainRollout:
     logprobs = score(model, tokens).numpy() + np.float32(off_by)
     return TrainRollout(
-        work=work,
+        rollout_id=work,
         reward=reward,
         tokens=np.array(tokens, "<i4").tobytes(),
         logprobs=logprobs.astype("<f4").tobytes(),

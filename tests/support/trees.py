@@ -65,7 +65,7 @@ def sharing_groups(seed: int, *, turns: bool = False) -> list[TrainGroup]:
             response = np.concatenate([response, tokens(5, 5), again, tokens(4, 4)])
             spans = tuple(zip((0, OBSERVED, 0, CONTEXT, 0), [0, *ends], ends, strict=False))
         return TrainRollout(
-            work=next(ids),
+            rollout_id=next(ids),
             reward=reward,
             tokens=response.astype("<i4").tobytes(),
             logprobs=rng.normal(-4.8, 0.2, len(response)).astype("<f4").tobytes(),

@@ -59,7 +59,7 @@ def versions(config: Config, folder: Path) -> Iterator[WeightsInfo]:
             for i, (prompt, done) in enumerate(zip(batch, generate(engine, config, batch), strict=True)):
                 reward = float(prompt.answer in decode(done.tokens.tolist()))
                 rollout = TrainRollout(
-                    work=i,
+                    rollout_id=i,
                     reward=reward,
                     tokens=done.tokens.astype("<i4").tobytes(),
                     logprobs=done.logprobs.tobytes(),

@@ -32,9 +32,9 @@ STATS = m.StepStats(
 )
 TOKENS, LOGPROBS = b"\x01\0\0\0\x02\0\0\0", b"\0\0\x80\xbf\0\0\0\xbf"  # 1, 2 and -1.0, -0.5
 ROLLOUT = m.Rollout(
-    work=11,
+    rollout_id=11,
     attempt=1,
-    outcome=Scored(reward=1.0, tokens=2, seconds=0.5, oldest_version=6, newest_version=7, energy=0.5),
+    outcome=Scored(reward=1.0, tokens=2, seconds=0.5, oldest_version=6, newest_version=7, grad_sq_norm=0.5),
     payload=pack(TOKENS, LOGPROBS, ((6, 0, 1), (7, 1, 2)), truncated=False),
 )
 
@@ -59,9 +59,9 @@ TO_ALLOCATOR: dict[str, m.ToAllocator] = {
         seq=4,
         rollouts=(
             ROLLOUT,
-            m.Rollout(work=12, attempt=0, outcome=Unscorable(reason="verifier timeout", tokens=5, seconds=10.0)),
-            m.Rollout(work=13, attempt=0, outcome=Cancelled(reason="stop", tokens=1)),
-            m.Rollout(work=-2, attempt=2, outcome=Failed(reason="too long", tokens=0)),
+            m.Rollout(rollout_id=12, attempt=0, outcome=Unscorable(reason="verifier timeout", tokens=5, seconds=10.0)),
+            m.Rollout(rollout_id=13, attempt=0, outcome=Cancelled(reason="stop", tokens=1)),
+            m.Rollout(rollout_id=-2, attempt=2, outcome=Failed(reason="too long", tokens=0)),
         ),
     ),
     "published": m.Published(weights=WEIGHTS, step=6),
@@ -88,7 +88,7 @@ TO_PEER: dict[str, m.ToPeer] = {
     "work": m.Work(
         orders=(
             m.WorkOrder(
-                work=11,
+                rollout_id=11,
                 attempt=1,
                 prompt="train-3",
                 prompt_tokens=TOKENS,
@@ -111,7 +111,7 @@ TO_PEER: dict[str, m.ToPeer] = {
                 shadow=True,
                 rollouts=(
                     m.TrainRollout(
-                        work=11,
+                        rollout_id=11,
                         reward=1.0,
                         tokens=TOKENS,
                         logprobs=LOGPROBS,

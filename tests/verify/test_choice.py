@@ -6,11 +6,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gvm_stream.config import VerifierSection
+from gvm_stream.config import MathSection, VerifierSection
 from gvm_stream.verify.answers import UnreadableGold
-from gvm_stream.verify.choice import find_choice, read_choice_gold
+from gvm_stream.verify.choice import _only_letter, read_choice_gold
+from gvm_stream.verify.extraction.extract import LETTER, extract
 from gvm_stream.verify.rules import judge
 from gvm_stream.verify.verdict import VerdictScored, VerifyItem
+
+
+def letter_in(response: str) -> str:
+    return _only_letter(extract(response, MathSection(), "", LETTER))[0]
+
 
 RENDERINGS = (
     "{}",
@@ -68,7 +74,7 @@ def test_a_letter_is_found_in_every_rendering(letter: str, rendering: str, gold:
     ],
 )
 def test_the_last_word_of_a_response_counts(response: str, letter: str) -> None:
-    assert find_choice(response)[0] == letter
+    assert letter_in(response) == letter
 
 
 @pytest.mark.parametrize(
@@ -101,7 +107,7 @@ def test_the_last_word_of_a_response_counts(response: str, letter: str) -> None:
     ],
 )
 def test_words_hedges_and_denials_are_no_answer(response: str) -> None:
-    assert find_choice(response)[0] == ""
+    assert letter_in(response) == ""
 
 
 @pytest.mark.parametrize("gold", ["Paris", "AB", "A or B", "42", ""])

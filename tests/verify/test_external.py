@@ -12,7 +12,7 @@ import pytest
 from gvm_stream.config import HttpSection, VerifierSection
 from gvm_stream.errors import ConfigError
 from gvm_stream.verify import external
-from gvm_stream.verify.reward_function import call, load_function, needed_columns
+from gvm_stream.verify.reward_function import call, load_function, row_context
 from gvm_stream.verify.rules import judge
 from gvm_stream.verify.verdict import Verdict, VerdictScored, VerdictUnscorable, VerifyItem
 
@@ -165,7 +165,7 @@ ROW = {"question": "How far?", "level": 3, "answer": "of the row", "response": "
 )
 def test_a_function_gets_what_its_parameters_name_or_else_answer_and_response(function, columns, arguments) -> None:
     path = f"{__name__}:{function.__name__}"
-    needed = needed_columns(path, ROW)
+    needed = row_context(VerifierSection(function=path), ROW, "")
     assert (json.loads(needed) if needed else None) == columns
     item = VerifyItem(answer="A", response="R", question="P" if needed else "", columns=needed)
     assert call(path, item) == arguments
@@ -198,7 +198,7 @@ def generator(answer, response):
 )
 def test_a_function_that_cannot_be_called_is_refused_with_what_there_is(function: str, message: str) -> None:
     with pytest.raises(ConfigError, match=f"^verifier.function = '{__name__}:{function}' .*{message}"):
-        needed_columns(f"{__name__}:{function}", ROW)
+        row_context(VerifierSection(function=f"{__name__}:{function}"), ROW, "")
 
 
 # --- a reward service ------------------------------------------------------------------------------------------------

@@ -168,10 +168,10 @@ def test_fields_that_nobody_knows_are_passed_over_and_tags_that_nobody_knows_are
 def test_a_message_without_a_required_field_is_a_wire_error_that_names_it(name: str) -> None:
     for field in msgspec.structs.fields(type(SAMPLES[name])):
         fields = fields_of(name)
-        del fields[field.name]
+        del fields[field.encode_name]
         frame = msgspec.msgpack.encode(fields)
         if field.required:
-            with pytest.raises(WireError, match=f"missing required field `{field.name}`"):
+            with pytest.raises(WireError, match=f"missing required field `{field.encode_name}`"):
                 DECODERS[type(SAMPLES[name])]([frame])
         else:
             read(name, frame)

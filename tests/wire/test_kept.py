@@ -27,7 +27,7 @@ def int32(*numbers):
 
 def at_the_learner(payload):
     rollout = m.TrainRollout(
-        work=1, reward=1.0, tokens=b"", logprobs=b"", spans=(), truncated=False, lag=0, coefficient=1.0
+        rollout_id=1, reward=1.0, tokens=b"", logprobs=b"", spans=(), truncated=False, lag=0, coefficient=1.0
     )
     group = m.TrainGroup(group=0, prompt="p", prompt_tokens=bytes(4), weight=1.0, prior=(1, 1), rollouts=(rollout,))
     batch = decode_to_peer([encode(m.Batch(step=0, groups=(group,))), *frames_of([payload])])
@@ -57,7 +57,7 @@ def test_every_sampled_token_of_every_turn_arrives_with_its_kept_tokens(turns):
 def test_kept_tokens_that_do_not_fit_the_response_are_refused(numbers):
     payload = pack(int32(5, 6).tobytes(), bytes(8), ((0, 0, 2),), truncated=False, kept=int32(*numbers).tobytes())
     outcome = Scored(reward=1.0, tokens=2, oldest_version=0, seconds=0.0, truncated=False)
-    assert "kept tokens" in open_rollouts([m.Rollout(work=1, attempt=0, outcome=outcome, payload=payload)])[0][1]
+    assert "kept tokens" in open_rollouts([m.Rollout(rollout_id=1, attempt=0, outcome=outcome, payload=payload)])[0][1]
     with pytest.raises(TrainingError, match="kept tokens"):
         at_the_learner(payload)
 

@@ -44,7 +44,9 @@ def batches(pool: Pool, steps: int, seed: int, batch: int = BATCH, **settings: o
                     float(prompt.rewards[k]),
                     int(prompt.tokens[k]),
                 )
-                outcome = Scored(reward=reward, tokens=tokens, seconds=0, oldest_version=step, energy=prompt.proxies[k])
+                outcome = Scored(
+                    reward=reward, tokens=tokens, seconds=0, oldest_version=step, grad_sq_norm=prompt.proxies[k]
+                )
                 allocator.take(item.rollout_id, item.attempt, outcome)
         groups, plans = allocator.batch(step), allocator._scheduler.groups
         yield [

@@ -54,7 +54,9 @@ def play(prompts: Sequence[Exact], allocator: OnlineAllocator, drawn: Sequence[I
         for item in allocator.ask(4096, step):
             prompt, k = prompts[int(item.prompt)], drawn[int(item.prompt)][item.index]
             reward, tokens = float(prompt.responses.rewards[k]), int(prompt.responses.tokens[k])
-            outcome = Scored(reward=reward, tokens=tokens, seconds=0, oldest_version=step, energy=prompt.proxies[k])
+            outcome = Scored(
+                reward=reward, tokens=tokens, seconds=0, oldest_version=step, grad_sq_norm=prompt.proxies[k]
+            )
             allocator.tell(item.rollout_id, item.attempt, outcome)
     allocator.commit(step, step + 1, {Disposition.TRAINED: [m.rollout_id for g in groups for m in g.members]})
     return groups

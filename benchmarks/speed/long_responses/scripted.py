@@ -109,7 +109,9 @@ def _time_learner(script: Script) -> None:
 
     def train(call: Callable[[], Any], trainer: Trainer, step: int, groups: list, *_: object) -> object:
         began, result = time.monotonic(), call()
-        lengths = {one.work: len(one.tokens) // 4 * script.lengths.unit for group in groups for one in group.rollouts}
+        lengths = {
+            one.rollout_id: len(one.tokens) // 4 * script.lengths.unit for group in groups for one in group.rollouts
+        }
         trained = [lengths[one] for one in result.fates["trained"]]
         if script.hardware:
             seconds = script.hardware.training_seconds(trained) / script.ranks / script.speed

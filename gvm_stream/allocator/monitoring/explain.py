@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import replace
-from typing import ClassVar
 
 import msgspec
 import numpy as np
@@ -14,7 +13,7 @@ from gvm_stream.allocator.planner import GroupPlanner
 from gvm_stream.allocator.prompts import Prompts
 from gvm_stream.allocator.statistics.confidence import interval
 from gvm_stream.allocator.statistics.posterior import Posterior
-from gvm_stream.allocator.types import PromptId, StoredFields
+from gvm_stream.allocator.types import PromptId
 
 
 class GroupProgress(msgspec.Struct, frozen=True, kw_only=True):
@@ -28,22 +27,22 @@ class GroupProgress(msgspec.Struct, frozen=True, kw_only=True):
     closed: bool
 
 
-class Explanation(msgspec.Struct, frozen=True, kw_only=True, metaclass=StoredFields):
+class Explanation(msgspec.Struct, frozen=True, kw_only=True):
     """A prompt's estimates from its earlier groups, and the weight, variance and price that decide its group size."""
 
     prompt: PromptId
-    visits: int
-    """Stored name of `groups`, the number of earlier groups."""
+    groups: int = msgspec.field(name="visits")
+    """Number of earlier groups."""
     acceptance: float
     """Posterior mean of the acceptance rate p. Under a variance target, the rollouts of open groups count too."""
     acceptance_interval: tuple[float, float]
     """95 % confidence sequence of p, from the outcomes since the prompt was (re)admitted."""
     reward_variance: float
     """Posterior mean of p(1-p)."""
-    energy_success: float
-    """Stored name of `grad_sq_norm_success`, the expected squared gradient norm of an accepted rollout."""
-    energy_failure: float
-    """Stored name of `grad_sq_norm_failure`, the expected squared gradient norm of a rejected rollout."""
+    grad_sq_norm_success: float = msgspec.field(name="energy_success")
+    """Expected squared gradient norm of an accepted rollout."""
+    grad_sq_norm_failure: float = msgspec.field(name="energy_failure")
+    """Expected squared gradient norm of a rejected rollout."""
     tokens: float
     """Expected number of tokens of a rollout."""
     weight: float
@@ -55,30 +54,7 @@ class Explanation(msgspec.Struct, frozen=True, kw_only=True, metaclass=StoredFie
     """Decrease of variance per token below which no rollout was granted; NaN if there was no price."""
     status: str
     """`active`, `retired` or `quarantined`."""
-    open_visits: tuple[GroupProgress, ...]
-
-    _stored_as: ClassVar = {
-        "groups": "visits",
-        "grad_sq_norm_success": "energy_success",
-        "grad_sq_norm_failure": "energy_failure",
-        "open_groups": "open_visits",
-    }
-
-    @property
-    def groups(self) -> int:
-        return self.visits
-
-    @property
-    def grad_sq_norm_success(self) -> float:
-        return self.energy_success
-
-    @property
-    def grad_sq_norm_failure(self) -> float:
-        return self.energy_failure
-
-    @property
-    def open_groups(self) -> tuple[GroupProgress, ...]:
-        return self.open_visits
+    open_groups: tuple[GroupProgress, ...] = msgspec.field(name="open_visits")
 
 
 def explain(
@@ -96,18 +72,18 @@ def explain(
     )
     return Explanation(
         prompt=prompt,
-        visits=int(view.groups[0]),
+        groups=int(view.groups[0]),
         acceptance=float(view.posterior.mean()[0]),
         acceptance_interval=interval(*planner.estimates.evidence(position), 0.05),
         reward_variance=float(view.reward_variance()[0]),
-        energy_success=float(view.grad_sq_norm_success[0]),
-        energy_failure=float(view.grad_sq_norm_failure[0]),
+        grad_sq_norm_success=float(view.grad_sq_norm_success[0]),
+        grad_sq_norm_failure=float(view.grad_sq_norm_failure[0]),
         tokens=float(view.cost[0]),
         weight=float(view.weight[0]),
         variance=float(view.variance()[0]),
         price=planner.price,
         status=status,
-        open_visits=tuple(
+        open_groups=tuple(
             GroupProgress(
                 step=group.batch, rollouts=group.size, ended=group.ended, shadow=group.shadow, closed=group.over
             )

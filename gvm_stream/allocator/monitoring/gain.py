@@ -16,35 +16,22 @@ does not include the bias of RAFT, which leaves out prompts without an accepted 
 from __future__ import annotations
 
 import math
-from typing import ClassVar
 
 import msgspec
-
-from gvm_stream.allocator.types import StoredFields
 
 Z95 = 1.96
 MIN_GROUPS = 8
 """Number of groups that each arm needs before a gain is given."""
 
 
-class Gain(msgspec.Struct, frozen=True, metaclass=StoredFields):
+class Gain(msgspec.Struct, frozen=True):
     """Estimated gain with its 95 % interval; all three are None while there are too few groups."""
 
     gain: float | None
     low: float | None
     high: float | None
-    uniform_visits: int
-    allocated_visits: int
-
-    _stored_as: ClassVar = {"uniform_groups": "uniform_visits", "allocated_groups": "allocated_visits"}
-
-    @property
-    def uniform_groups(self) -> int:
-        return self.uniform_visits
-
-    @property
-    def allocated_groups(self) -> int:
-        return self.allocated_visits
+    uniform_groups: int = msgspec.field(name="uniform_visits")
+    allocated_groups: int = msgspec.field(name="allocated_visits")
 
 
 class Arm(msgspec.Struct):

@@ -185,7 +185,7 @@ def test_a_size_that_is_to_be_kept_holds_on_average(size):
 class UnlikelyFailures(Pool):
     def outcome(self, item):
         found = super().outcome(item)
-        return msgspec.structs.replace(found, energy=found.energy * (1 if found.accepted else 10))
+        return msgspec.structs.replace(found, grad_sq_norm=found.grad_sq_norm * (1 if found.accepted else 10))
 
 
 def test_failures_with_large_gradients_lower_the_baseline_and_with_it_the_variance():

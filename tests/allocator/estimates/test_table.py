@@ -8,12 +8,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gvm_stream.allocator.estimates.table import Estimates
+from gvm_stream.allocator.estimates.table import VERSION, Estimates
 from gvm_stream.allocator.statistics.confidence import interval
 from gvm_stream.allocator.statistics.posterior import Posterior
 from gvm_stream.allocator.statistics.prior import OnlinePrior, log_marginal
 
 FIRST = np.array([0])
+
+
+def last_version(e: Estimates, prompts: np.ndarray) -> np.ndarray:
+    return e._table[prompts, VERSION]
 
 
 def estimates(
@@ -68,7 +72,7 @@ def test_an_unseen_prompt_has_the_prior() -> None:
     e = estimates(2, prior=(2.0, 3.0))
     assert counts(e, 7) == counts(e, 7, prompt=1) == [2.0, 3.0, 2.0, 3.0]
     assert fast_weight(e, 7) == 0.5
-    assert (e.visits(FIRST).tolist(), e.last_version(FIRST).tolist()) == ([0], [-1])
+    assert (e.groups(FIRST).tolist(), last_version(e, FIRST).tolist()) == ([0], [-1])
 
 
 def test_counts_age_by_policy_versions_at_two_speeds() -> None:
@@ -79,7 +83,7 @@ def test_counts_age_by_policy_versions_at_two_speeds() -> None:
     assert counts(e, 8) == pytest.approx(expected)
     visit(e, 0, 1, 1, version=8)
     assert counts(e, 8) == pytest.approx([parameter + 1 for parameter in expected])
-    assert (e.visits(FIRST).tolist(), e.last_version(FIRST).tolist()) == ([2], [8])
+    assert (e.groups(FIRST).tolist(), last_version(e, FIRST).tolist()) == ([2], [8])
 
 
 def test_a_late_group_by_an_older_policy_ages_nothing() -> None:
@@ -87,7 +91,7 @@ def test_a_late_group_by_an_older_policy_ages_nothing() -> None:
     visit(e, 0, 1, 0, version=9)
     visit(e, 0, 0, 1, version=4)
     assert counts(e, 9) == [1.5, 1.5, 1.5, 1.5]
-    assert e.last_version(FIRST).tolist() == [9]
+    assert last_version(e, FIRST).tolist() == [9]
 
 
 def test_what_was_learned_long_ago_drifts_back_to_the_prior() -> None:
@@ -149,7 +153,7 @@ def test_a_group_that_the_prior_explains_better_makes_the_prompt_start_again() -
     assert (e.change_points, e.evidence(0)) == (1, (7, 1))
     assert counts(e, 4) == [7.5, 1.5, 7.5, 1.5]
     assert fast_weight(e, 4) == 0.5
-    assert e.visits(FIRST).tolist() == [5]
+    assert e.groups(FIRST).tolist() == [5]
 
 
 @pytest.mark.parametrize(("slack", "change_points"), [(-1e-6, 1), (1e-6, 0)])
@@ -358,8 +362,8 @@ def test_new_prompts_leave_the_old_ones_as_they_were() -> None:
         e.grow(1)
     assert counts(e, 2) == [1.5, 0.5, 1.5, 0.5]
     assert counts(e, 2, prompt=100) == [0.5, 0.5, 0.5, 0.5]
-    assert e.visits(np.arange(101)).tolist() == [1] + [0] * 100
-    assert e.last_version(np.arange(101)).tolist() == [2] + [-1] * 100
+    assert e.groups(np.arange(101)).tolist() == [1] + [0] * 100
+    assert last_version(e, np.arange(101)).tolist() == [2] + [-1] * 100
 
 
 def test_a_row_that_is_used_again_knows_nothing_of_its_former_prompt() -> None:
@@ -373,7 +377,7 @@ def test_a_row_that_is_used_again_knows_nothing_of_its_former_prompt() -> None:
 
 def row(e: Estimates, prompt: int) -> list[bytes]:
     p: Posterior = e.posterior(np.array([prompt]), 9)
-    arrays = (p.fast_a, p.slow_a, p.fast_b, p.slow_b, p.fast_weight, e.visits(np.array([prompt])))
+    arrays = (p.fast_a, p.slow_a, p.fast_b, p.slow_b, p.fast_weight, e.groups(np.array([prompt])))
     return [array.tobytes() for array in arrays] + [bytes(e.evidence(prompt))]
 
 

@@ -68,16 +68,16 @@ def test_a_batch_is_measured_by_coefficients_grad_sq_norms_and_all_its_tokens() 
     for item in items:
         energy = 7.0 if item.index == 0 else None
         a.tell(item.rollout_id, 0, scored(float(item.index > 0), tokens=5, energy=energy))
-    a.observe_grad_sq_norm(items[1].work, 11.0)
+    a.observe_grad_sq_norm(items[1].rollout_id, 11.0)
     groups = a.batch(0) or ()
     run_steps(a, 1)
-    energies = {items[1].work: 11.0}
+    energies = {items[1].rollout_id: 11.0}
     error = [
-        sum(m.coefficient**2 * (7.0 if m.index == 0 else energies.get(m.work, 5.0)) for m in group.members)
+        sum(m.coefficient**2 * (7.0 if m.index == 0 else energies.get(m.rollout_id, 5.0)) for m in group.members)
         for group in groups
     ]
     arm = a.monitor.gain_meter.allocated
-    assert (arm.visits, arm.t) == (2, 30)
+    assert (arm.groups, arm.t) == (2, 30)
     assert arm.x == pytest.approx(sum(error))
 
 

@@ -12,9 +12,9 @@ from gvm_stream.allocator.arrays import Floats
 from gvm_stream.allocator.budget import AnyBudget, Price, Rollouts, Tokens, Variance
 from gvm_stream.allocator.policies import POLICIES, Coefficient, Plan, Policy, PromptStats, make_policy, register
 from gvm_stream.allocator.published.selection import Cures, Mmr1, Vade, ViCurl
-from gvm_stream.allocator.published.stopping import StoppingRule, expected_rollouts
+from gvm_stream.allocator.published.stopping import StoppingRule
 from tests.support.effort import effort
-from tests.support.policies import Beta, outcomes, view
+from tests.support.policies import Beta, expected_rollouts, outcomes, view
 
 PLANNED = (
     "uniform",
@@ -63,8 +63,8 @@ def test_a_plan_has_exactly_the_rollouts_of_its_budget_within_the_bounds(
 ) -> None:
     planned = rollouts(policy, seen, Rollouts(rollouts=mean))
     assert sum(planned) == round(mean * len(planned))
-    assert min(planned) >= seen.least
-    assert max(planned) <= seen.most
+    assert min(planned) >= seen.min_rollouts
+    assert max(planned) <= seen.max_rollouts
     assert planned == rollouts(policy, seen, Rollouts(rollouts=mean))
 
 

@@ -179,7 +179,9 @@ def test_closed_groups_settle_whatever_their_number() -> None:
         groups = allocator.batch(step)
         assert sum(len(group.members) for group in groups) == 16
         assert all(member.coefficient == 1 / len(group.members) for group in groups for member in group.members)
-        allocator.commit(step, step + 1, {Disposition.TRAINED: [m.work for group in groups for m in group.members]})
+        allocator.commit(
+            step, step + 1, {Disposition.TRAINED: [m.rollout_id for group in groups for m in group.members]}
+        )
 
 
 def driven(policy, rollouts, shadow_uniform):

@@ -56,7 +56,9 @@ def train(allocator: OnlineAllocator, steps: int, rates=RATES) -> list:
             for item in allocator.ask(999, step):
                 reward = float(rng.random() < rates[int(item.prompt)])
                 allocator.tell(item.rollout_id, 0, Scored(reward=reward, tokens=10, seconds=0, oldest_version=step))
-        allocator.commit(step, step + 1, {Disposition.TRAINED: [m.work for group in groups for m in group.members]})
+        allocator.commit(
+            step, step + 1, {Disposition.TRAINED: [m.rollout_id for group in groups for m in group.members]}
+        )
         closed += groups
     return closed
 

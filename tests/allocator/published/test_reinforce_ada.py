@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gvm_stream.allocator import stopping
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.budget import AnyBudget, Price, Rollouts, Tokens, Variance
 from gvm_stream.allocator.policies import Coefficient, Outcomes, Plan, PromptStats, make_policy
+from gvm_stream.allocator.published import stopping
 from gvm_stream.allocator.published.coefficients import pool_baseline
 from gvm_stream.allocator.published.raft_risk import none_accepted, raft_risk
 from gvm_stream.allocator.published.stopping import Rule, class_conditional, implied_objective
@@ -39,11 +39,11 @@ def view(
         grad_sq_norm_failure=energy,
         cost=np.full(count, 100.0) if cost is None else cost,
         weight=np.ones(count),
-        visits=np.ones(count, np.int64),
+        groups=np.ones(count, np.int64),
         version=0,
         coefficient=coefficient,
-        least=least,
-        most=most,
+        min_rollouts=least,
+        max_rollouts=most,
         price_factor=price_factor,
         rng=np.random.default_rng(0),
     )
@@ -121,7 +121,7 @@ def learned(seed: int, count: int = 64) -> PromptStats:
 
 
 def risk_of(seen: PromptStats, rollouts: Ints) -> float:
-    risk = raft_risk(none_accepted(seen.posterior, seen.most), 0.3).total()
+    risk = raft_risk(none_accepted(seen.posterior, seen.max_rollouts), 0.3).total()
     return float((seen.grad_sq_norm_success * risk[np.arange(len(rollouts)), rollouts]).sum())
 
 
@@ -173,7 +173,7 @@ def test_a_variance_is_reached_with_fewer_tokens_than_uniform_groups_take() -> N
 def test_a_variance_that_hopeless_prompts_put_out_of_reach_ends_a_run_in_no_error() -> None:
     hopeless = view(np.full(2, 0.5), np.full(2, 500.0))
     plan = planned(hopeless, Variance(rollouts=8, relative=0.7))
-    assert plan.rollouts.tolist() == [hopeless.most] * 2
+    assert plan.rollouts.tolist() == [hopeless.max_rollouts] * 2
 
 
 def test_at_the_price_of_a_plan_by_tokens_the_plan_is_the_same() -> None:

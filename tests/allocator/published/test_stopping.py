@@ -13,12 +13,12 @@ from gvm_stream.allocator.published.stopping import (
     Rule,
     StoppingRule,
     class_conditional,
-    expected_rollouts,
     implied_objective,
     leave_one_out,
     pool_baseline,
 )
 from tests.support.effort import effort
+from tests.support.policies import expected_rollouts
 
 BALANCED = Rule(8, 4, 2, 2)
 POSITIVE = Rule(8, 4, 1, 0)

@@ -129,7 +129,7 @@ def test_only_trained_rollouts_count_as_trained_tokens(trained_of_four):
         fates = {"trained": (), "zero_signal": ()}
         for number, order in enumerate(sorted(desk.training(peer), key=lambda order: order.prompt)):
             desk.tell(peer, rollout_of(order, reward=float(number % 4 == 0), tokens=200, version=step))
-            fates["trained" if number % 4 < trained_of_four else "zero_signal"] += (order.work,)
+            fates["trained" if number % 4 < trained_of_four else "zero_signal"] += (order.rollout_id,)
         desk.dispatcher.costs.observe_heartbeat(peer.key, heartbeat(step))
         peer.version = step + 1
         result = replace(done(desk.dispatcher.batch(step), peer.version), fates=fates, stats=stats)
@@ -143,7 +143,7 @@ def train(desk, peer, batches):
     for step in range(batches):
         while desk.dispatcher.batch(step) is None:
             orders = desk.training(peer)
-            desk.tell(peer, *(rollout_of(one, reward=float(one.work % 3 == 0), version=step) for one in orders))
+            desk.tell(peer, *(rollout_of(one, reward=float(one.rollout_id % 3 == 0), version=step) for one in orders))
         desk.dispatcher.costs.observe_heartbeat(peer.key, heartbeat(step))
         desk.dispatcher.commit(done(desk.dispatcher.batch(step), step + 1), 5.0 * step)
         peer.version = step + 1
@@ -169,8 +169,8 @@ def left_out(desk, batches):
     for step in range(batches):
         while (batch := desk.dispatcher.batch(step)) is None:
             orders = desk.training(peer)
-            desk.tell(peer, *(rollout_of(one, reward=float(one.work % 10 > 0), version=step) for one in orders))
-        own = {one.work: one.left_out is True for group in batch.groups for one in group.rollouts}
+            desk.tell(peer, *(rollout_of(one, reward=float(one.rollout_id % 10 > 0), version=step) for one in orders))
+        own = {one.rollout_id: one.left_out is True for group in batch.groups for one in group.rollouts}
         fates = {name: tuple(one for one in own if own[one] == out) for name, out in (("trained", 0), ("left_out", 1))}
         stats = msgspec.structs.replace(STATS, pass_seconds=4.0, computed_tokens=100)
         desk.dispatcher.costs.observe_heartbeat(peer.key, heartbeat(step))
@@ -200,7 +200,7 @@ def test_nothing_is_left_out_if_the_learner_trains_on_every_rollout_anyway(key):
 def test_the_first_batch_waits_for_the_evaluation_and_starts_from_its_accuracy():
     desk, peer = Desk(config(policy="elimination")), producer()
     evaluation = desk.orders(peer)
-    assert {order.work < 0 for order in evaluation} == {True}
+    assert {order.rollout_id < 0 for order in evaluation} == {True}
     desk.tell(peer, *(rollout_of(order, reward=0.0) for order in evaluation))
     assert desk.state.allocator.explain(desk.orders(peer)[0].prompt).acceptance < 0.25
 
@@ -208,7 +208,7 @@ def test_the_first_batch_waits_for_the_evaluation_and_starts_from_its_accuracy()
 def test_a_greedy_evaluation_says_nothing_of_training_and_is_not_waited_for():
     settings = config(policy="elimination")
     desk = Desk(msgspec.structs.replace(settings, eval=msgspec.structs.replace(settings.eval, temperature=0.0)))
-    assert {order.work < 0 for order in desk.orders(producer())} == {True, False}
+    assert {order.rollout_id < 0 for order in desk.orders(producer())} == {True, False}
 
 
 def test_a_journal_without_trends_replays_without_them_and_gets_them_afterwards():

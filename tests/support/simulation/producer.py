@@ -150,4 +150,4 @@ class Producer(Peer):
 
 
 def rollout_for(order, outcome, **more):
-    return m.Rollout(work=order.rollout_id, attempt=order.attempt, outcome=outcome, **more)
+    return m.Rollout(rollout_id=order.rollout_id, attempt=order.attempt, outcome=outcome, **more)

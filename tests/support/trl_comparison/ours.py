@@ -218,7 +218,7 @@ def _train_group(script: Script, config: Config, model: torch.nn.Module, group: 
         if not math.isnan(group.rewards[at]):
             rollouts.append(
                 TrainRollout(
-                    work=number, reward=group.rewards[at], tokens=np.array(tokens, "<i4").tobytes(), lag=0,
+                    rollout_id=number, reward=group.rewards[at], tokens=np.array(tokens, "<i4").tobytes(), lag=0,
                     logprobs=logprobs.numpy().tobytes(), spans=tuple(_spans(group.sampled[at])),
                     truncated=group.truncated[at], coefficient=0.0,
                 )
