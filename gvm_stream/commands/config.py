@@ -46,7 +46,7 @@ def _config(options: argparse.Namespace, overrides: list[str]) -> int:
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(encoding="utf-8")  # TOML and JSON are, whatever the locale is
     implied = msgspec.to_builtins(derived(config))
-    changed, from_recipe = _differences(config)
+    changed, from_recipe = _differences(config, [key for key, origin in origins.items() if origin is KeyOrigin.HOST])
     origins = {key: origins.get(key, KeyOrigin.DEFAULT) for key in with_options(values_of(config))}
     if options.json:
         printed = {"config": nested(changed), "from_recipe": from_recipe} if options.diff else {"config": config}
@@ -62,7 +62,7 @@ def _config(options: argparse.Namespace, overrides: list[str]) -> int:
     return 0
 
 
-def _differences(config: Config) -> tuple[dict[str, Any], list[str]]:
+def _differences(config: Config, of_host: Collection[str]) -> tuple[dict[str, Any], list[str]]:
     """Return the values that differ from their defaults or from the recipe, and which of their keys the recipe sets."""
     import msgspec
 
@@ -73,8 +73,8 @@ def _differences(config: Config) -> tuple[dict[str, Any], list[str]]:
     values = values_of(config)
     own, recipe = own_keys(values), recipe_keys(values)
     automatic = {**msgspec.structs.asdict(config), "model": msgspec.structs.replace(config.model, dtype="auto")}
-    if Config(**automatic) == config:
-        del own["model.dtype"]
+    left_out = {*of_host, "model.dtype"} if Config(**automatic) == config else of_host
+    own = {key: value for key, value in own.items() if key not in left_out}
     from_recipe = [key for key in values if key in recipe and key not in own and values[key] != defaults()[key]]
     return {key: value for key, value in values.items() if key in own or key in from_recipe}, from_recipe
 

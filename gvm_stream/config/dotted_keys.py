@@ -9,6 +9,7 @@ from typing import Any, get_args, get_type_hints
 import msgspec
 
 from gvm_stream.config import BUDGETS, UNLIMITED_STEPS, Config, ModelSection
+from gvm_stream.config.learner import MUON_FACTOR
 from gvm_stream.config.recipes import DEFAULT_RECIPE, recipe_keys
 from gvm_stream.config.variance_target import target_keys
 
@@ -69,7 +70,9 @@ def implied_keys(given: Mapping[str, Any]) -> dict[str, Any]:
     keys |= target_keys({**keys, **given})
     if any(given.get(f"run.{key}") for key in BUDGETS):
         keys["run.steps"] = UNLIMITED_STEPS
-    if given.get("learner.lr", "auto") == "auto" and _has_end({**keys, **given}):
+    if given.get("learner.optimizer") == "muon" and isinstance(rate := given.get("learner.muon_lr"), int | float):
+        keys["learner.lr"] = rate / MUON_FACTOR  # for the weights that Muon does not train
+    if {**keys, **given}.get("learner.lr", "auto") == "auto" and _has_end({**keys, **given}):
         keys["learner.schedule"] = "linear"  # at a constant rate, the noise of the last steps stays in the model
     if given.get("producer.engine_options"):
         keys["producer.engine"] = "vllm"

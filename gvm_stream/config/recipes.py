@@ -175,7 +175,7 @@ def recipe_keys(given: Mapping[str, Any]) -> dict[str, Any]:
         del keys["learner.advantage_options"]
     prompts = given.get("allocation.prompts_per_step")
     if isinstance(prompts, int) and 0 < prompts < keys.get("learner.mini_batches", 1):
-        keys["learner.mini_batches"] = prompts
+        keys |= {"learner.mini_batches": prompts} | ({"learner.merge_mini_batches": False} if prompts == 1 else {})
     keys = under_target(keys, {**given, "run.recipe": name})
     replaced = {key for key, value in keys.items() if given.get(key, value) != value}
     return {key: value for key, value in keys.items() if BELONGS_TO.get(key) not in replaced}

@@ -37,13 +37,18 @@ _WITH_RULE: dict[str, tuple[object, ...]] = {
     "allocation.rounds_ahead": (0,),
 }
 """The values of these keys that the adaptive rule works with."""
+_BY_OPTIONS = {"learner.loss": ("pg", {"weights", "cap"}), "learner.advantage": ("posterior", {"replay", "threshold"})}
+"""The loss and the advantage that are meant if one of their own options is given."""
 
 
 def fitted(given: Mapping[str, Any]) -> dict[str, Any]:
     """Return the keys of the recipe as they go with the `given` ones."""
-    keys = KEYS | (_without_rule(given) if _needs_other_policy(given) else _with_rule(given))
-    if isinstance(options := given.get("learner.loss_options"), dict) and options.keys() & {"weights", "cap"}:
-        keys["learner.loss"] = "pg"  # only it has these options
+    keys = dict(KEYS)
+    for key, (name, own_options) in _BY_OPTIONS.items():
+        if isinstance(options := given.get(f"{key}_options"), dict) and options.keys() & own_options:
+            keys[key] = name
+    given = {"learner.advantage": keys["learner.advantage"], **given}
+    keys |= _without_rule(given) if _needs_other_policy(given) else _with_rule(given)
     if "learner.mini_batches" not in given and given.get("learner.lr", "auto") == "auto":
         keys["learner.merge_mini_batches"] = True  # a given rate was tuned for a number of steps
     return keys
@@ -96,7 +101,7 @@ def _with_rule(given: Mapping[str, Any]) -> dict[str, Any]:
 def _without_rule(given: Mapping[str, Any]) -> dict[str, Any]:
     """Return the keys of [allocation] for selected prompts in groups of a planned size."""
     needed = {"allocation.coefficient": "raft"} if given.get("learner.advantage") == "raft" else {}
-    planned = elimination_recipe.fitted({"learner.advantage": "allocated", **needed, **given}) | needed
+    planned = elimination_recipe.fitted({**needed, **given}) | needed
     keys = {key: value for key, value in planned.items() if key.startswith("allocation.")}
     if isinstance(least := given.get("allocation.min_rollouts"), int):
         keys[GROUP] = max(keys[GROUP], least)

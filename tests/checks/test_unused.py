@@ -13,6 +13,7 @@ from tests.support.command_line import gvm
 
 def warnings(*overrides: str) -> list[str]:
     raw = {"model": {"path": "m"}, "data": {} if "environment.id=e" in overrides else {"train": "t"}}
+    raw["run"] = {"recipe": ""}
     for override in overrides:
         apply_override(raw, override)
     return list(unused_keys(parse_config(raw, "a.toml")))

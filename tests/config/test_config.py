@@ -16,7 +16,7 @@ from gvm_stream.config.file import load_config, parse_config
 from gvm_stream.config.printing import documented
 from gvm_stream.config.synonyms import SYNONYMS
 from gvm_stream.errors import ConfigError
-from gvm_stream.wire.shared_config import SHARED_KEYS, shared_config_of
+from gvm_stream.wire.shared_config import OPEN_DTYPE, SHARED_KEYS, shared_config_of
 from tests.support import ROOT
 
 REPOSITORY = ROOT
@@ -161,8 +161,14 @@ def test_a_wrong_value_is_one_sentence_with_key_value_expectation_and_file(raw: 
 @pytest.mark.parametrize(
     ("raw", "parts"),
     [
-        (minimal(allocation={"rollouts_per_prompt": 40}), ["rollouts_per_prompt = 40", "max_rollouts = 32"]),
-        (minimal(allocation={"min_rollouts": 9}), ["rollouts_per_prompt = 8", "min_rollouts = 9"]),
+        (
+            minimal(allocation={"rollouts_per_prompt": 40, "max_rollouts": 32}),
+            ["rollouts_per_prompt = 40", "max_rollouts = 32"],
+        ),
+        (
+            minimal(allocation={"min_rollouts": 9, "rollouts_per_prompt": 8}),
+            ["rollouts_per_prompt = 8", "min_rollouts = 9"],
+        ),
         (minimal(allocation={"prior": [0, 1]}), ["allocation.prior = [0.0, 1.0]", "above 0"]),
         (minimal(allocation={"policy": "greedy"}), ["[allocation]", "policy 'greedy' is unknown", "neyman"]),
         (minimal(allocation={"policy": "gvm", "options": {"alpha": "much"}}), ["[allocation]", "for alpha = 'much'"]),
@@ -194,12 +200,15 @@ def test_a_wrong_value_is_one_sentence_with_key_value_expectation_and_file(raw: 
         (minimal(verifier={"weights": {"exact": 1, "format": 0.1}}), ["verifier.patterns.format", '"format"']),
         (minimal(verifier={"kind": "python", "function": "f"}), ['verifier.function = "f"', "module:function"]),
         (minimal(verifier={"kind": "http", "http": {"url": "file:///x"}}), ['verifier.http.url = "file:///x"']),
-        (minimal(producer={"engine_options": {"seed": 1}}), ["producer.engine_options", '"vllm"', '"transformers"']),
+        (
+            minimal(producer={"engine": "transformers", "engine_options": {"seed": 1}}),
+            ["producer.engine_options", '"vllm"', '"transformers"'],
+        ),
         (minimal(producer={"engine": "vllm-server"}), ["producer.servers = []", '"vllm-server"']),
         (minimal(producer={"weights": "nccl"}), ['producer.weights = "nccl"', '"transformers"']),
         (minimal(producer={"engine": "vllm", "weights": "nccl"}), ['producer.weights = "nccl"', "stream.nccl_address"]),
         (
-            minimal(stream={"nccl_address": "tcp://10.0.0.1:5712"}),
+            minimal(stream={"nccl_address": "tcp://10.0.0.1:5712"}, learner={"device": "cpu"}),
             ['stream.nccl_address = "tcp://10.0.0.1:5712"', 'learner.device is "cpu"'],
         ),
         (
@@ -330,7 +339,7 @@ def test_paths_are_relative_to_the_file_where_they_exist_there(file: Path) -> No
 def test_what_a_configuration_implies() -> None:
     raw = minimal(
         run={"producers": 2},
-        allocation={"prompts_per_step": 5, "rollouts_per_prompt": 3.5, "max_lag": 2},
+        allocation={"policy": "neyman", "prompts_per_step": 5, "rollouts_per_prompt": 3.5, "max_lag": 2},
         producer={"slots": 100},
     )
     implied = derived(parse_config(raw, "a.toml"))
@@ -343,7 +352,7 @@ def test_what_a_configuration_implies() -> None:
 
 def test_agreed_values_are_texts_and_take_only_the_name_of_the_model() -> None:
     values = shared_config_of(parse_config({"model": {"path": "/some/where/m"}, "data": {"train": "t"}}, "a.toml"))
-    assert set(values) == set(SHARED_KEYS)
+    assert set(values) == {*SHARED_KEYS, OPEN_DTYPE}
     assert values["model.path"] == "m"
     assert values["allocation.max_lag"] == "1"
 

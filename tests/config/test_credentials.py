@@ -37,6 +37,7 @@ def stored(folder, keys, edits):
                 section, table, name = key.split(".")
                 values[section][table][name] = value
         if file.name == "config.json":
+            del values["format"]
             del values["verifier"]["http"]["api_key_env"]
         file.write_text(json.dumps(values))
 

@@ -10,7 +10,7 @@ import pytest
 from gvm_stream.allocator import OnlineAllocator, Scored
 from gvm_stream.checks.unused import unused_keys
 from gvm_stream.cli import main
-from gvm_stream.config import Config, EvalSection
+from gvm_stream.config import AllocationSection, Config
 from gvm_stream.config.allocator_settings import allocator_settings
 from gvm_stream.config.dotted_keys import values_of
 from gvm_stream.config.file import load_config, parse_config, written
@@ -37,8 +37,6 @@ def stored(config: Config, folder: Path) -> Path:
 def test_a_recipe_sets_its_keys_on_the_example_and_each_has_an_effect(name: str) -> None:
     config = with_recipe(name)
     keys = dict(RECIPES[name].keys)
-    if name == "recommended-3":
-        keys["allocation.options"] = keys["allocation.options"] | {"margin": 0.05 / 4, "min_signal_groups": 64 // 4}
     assert {key: values_of(config)[key] for key in keys} == keys
     without_name = msgspec.structs.replace(config, run=msgspec.structs.replace(config.run, recipe=""))
     assert not list(unused_keys(without_name))
@@ -65,9 +63,9 @@ def test_a_recipe_with_fixed_groups_gives_every_prompt_the_same(name: str, sizes
     assert {len(group.members) for group in groups} == sizes
 
 
-def test_without_a_recipe_every_key_has_its_default() -> None:
-    config = parse_config({"model": {"path": "m"}, "data": {"train": "t"}}, "a.toml")
-    assert config == Config(model=config.model, data=config.data, eval=EvalSection(greedy=True, fit_to_time=True))
+def test_an_empty_recipe_sets_no_key_of_the_method() -> None:
+    config = parse_config({"model": {"path": "m"}, "data": {"train": "t"}, "run": {"recipe": ""}}, "a.toml")
+    assert (config.allocation, config.learner.loss, config.learner.lr) == (AllocationSection(), "pg", "auto")
 
 
 @pytest.mark.parametrize(
@@ -85,7 +83,7 @@ def test_without_a_recipe_every_key_has_its_default() -> None:
         ("recommended", "allocation.rollouts_per_prompt=128", "allocation.max_rollouts", 256),
         ("recommended-4", "allocation.rollouts_per_prompt=32", "allocation.max_rollouts", 32),
         ("recommended-4", "allocation.rollouts_per_prompt=64", "allocation.max_rollouts", 128),
-        ("recommended", "allocation.policy=uniform", "learner.advantage", "posterior"),
+        ("recommended", "allocation.policy=uniform", "learner.advantage", "allocated"),
         ("recommended", "allocation.policy=reinforce_ada_pos", "learner.advantage", "allocated"),
         ("recommended-4", "allocation.design=sequential", "learner.advantage", "allocated"),
         ("recommended", "allocation.coefficient=reinforce", "learner.advantage", "allocated"),
@@ -96,7 +94,7 @@ def test_without_a_recipe_every_key_has_its_default() -> None:
         ("recommended", "allocation.variance_target=0.5", "allocation.policy", "adaptive"),
         ("recommended", "allocation.variance_target=0.5", "allocation.rollouts_per_prompt", 4),
         ("recommended", "allocation.rollouts_per_prompt=8", "allocation.options", {"keep_size": True}),
-        ("recommended", "allocation.options.max_ratio=2", "learner.advantage", "posterior"),
+        ("recommended", "allocation.options.max_ratio=2", "allocation.policy", "elimination"),
         ("recommended", "learner.advantage_options.replay=0", "allocation.policy", "elimination"),
         ("recommended", "allocation.options.curriculum=0", "allocation.policy", "adaptive"),
         ("recommended-5", "learner.advantage=rloo", "allocation.policy", "elimination"),
@@ -231,12 +229,7 @@ def test_the_differences_say_which_keys_come_from_the_recipe(tmp_path: Path, cap
     main(["config", folder, "--diff", "--json"])
     shown = json.loads(capsys.readouterr().out)
     assert shown["from_recipe"] == ["allocation.policy", "allocation.rollouts_per_prompt", "learner.advantage"]
-    assert shown["config"]["learner"] == {
-        "advantage": "rloo",
-        "lr": "auto",
-        "schedule": "linear",
-        "micro_batch_tokens": 4096,
-    }
+    assert shown["config"]["learner"] == {"advantage": "rloo", "micro_batch_tokens": 4096, "device": "cpu"}
     assert list(shown["config"]["model"]) == ["path"]
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Sequence
 
-from gvm_stream.config.learner import MUON_FACTOR
 from gvm_stream.gpu_info import Gpu
 from gvm_stream.runner.setup.batch_and_lag import decide_pipeline
 from gvm_stream.runner.setup.draft import Draft
@@ -49,12 +48,5 @@ def decide_training(
     if cards:
         decide_pipeline(draft, cards, train)
         fit_to_gpus(draft, cards)
-    _decide_rate(draft)
-
-
-def _decide_rate(draft: Draft) -> None:
-    learner = draft.config().learner
-    if learner.optimizer != "muon" or "learner.muon_lr" not in draft:
+    if draft.config().learner.lr == "auto":
         draft.decide("learner.lr", "auto", "the learner measures it, from how far its first updates move the policy")
-    elif not learner.lora_rank:  # Muon trains all of an adapter
-        draft.decide("learner.lr", learner.muon_lr / MUON_FACTOR, "for the weights that Muon does not train")

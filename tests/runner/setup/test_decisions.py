@@ -19,7 +19,7 @@ from gvm_stream.runner.gpus.placement import Gpu, place
 from gvm_stream.runner.setup.answers import form_of
 from gvm_stream.runner.setup.decisions import decide, decide_machine
 from gvm_stream.runner.setup.draft import Draft
-from gvm_stream.runner.setup.training import decide_recipe, decide_training
+from gvm_stream.runner.setup.training import decide_training
 from gvm_stream.verify.rules import judge
 from gvm_stream.verify.verdict import VerifyItem
 from tests.support.code_data import prepared
@@ -79,7 +79,7 @@ def test_a_pretrained_model_gets_groups_unless_single_rollouts_are_asked_for(tmp
 @pytest.mark.parametrize(("tiny", "gpu", "tokens"), [*product([False, True], [False, True], [8, 17, 129, 4096])])
 def test_model_hardware_and_length_leave_the_method_as_it_is(tiny, gpu, tokens):
     keys = {"model.path": "model", "data.train": "rows.jsonl", "sampling.max_tokens": tokens}
-    decide_recipe(draft := Draft("run.toml", keys), tiny=tiny)
+    draft = Draft("run.toml", keys)
     decide_training(draft, range(0, 2**32, 2**22), tiny=tiny, gpu=gpu)
     method = RECIPES["recommended"].keys | {"learner.advantage_options": {}}
     assert {key: values_of(draft.config())[key] for key in method} == method
