@@ -1,4 +1,4 @@
-"""A script for TRL's GRPOTrainer, in which one import and one argument turn on the adaptive rule.
+"""A script for TRL's GRPOTrainer, in which one import turns on the adaptive rule.
 
 pip install -e '.[trl]'
 python examples/trl_grpo.py [STEPS]    # a minute or two without a GPU
@@ -49,7 +49,6 @@ def main(steps: int = 150) -> None:
         args=args,
         train_dataset=Dataset.from_list(questions("train.jsonl")),
         processing_class=AutoTokenizer.from_pretrained(TASK / "model", padding_side="left"),
-        allocation="adaptive",  # the argument
     )
     trainer.train()  # its logs have the figures allocation/...
     trainer.save_model()

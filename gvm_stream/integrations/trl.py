@@ -1,4 +1,4 @@
-"""TRL's GRPO trainers with one more argument, `allocation`: the rollouts go to the prompts that need them.
+"""TRL's GRPO trainers with an allocator: the rollouts go to the prompts that need them.
 
 `GRPOTrainer` samples the same number of rollouts in every batch. The adaptive rule divides them freely among prompts.
 Other policies keep TRL's groups, and give a prompt several of them. `AsyncGRPOTrainer` is in trl_async.py.

@@ -152,7 +152,6 @@ class AsyncGRPOTrainer(trl.AsyncGRPOTrainer):
             reward_funcs=accuracy_reward,
             args=AsyncGRPOConfig(num_generations=16),
             train_dataset=load_dataset("json", data_files="train.jsonl", split="train"),  # prompt, solution
-            allocation="adaptive",
         )
         trainer.train()
     ```
