@@ -52,7 +52,7 @@ from gvm_stream.allocator.prompts import Prompts
 from gvm_stream.allocator.published.planner import PolicyPlanner
 from gvm_stream.allocator.scheduler import UNMADE, GroupScheduler
 from gvm_stream.allocator.selection.quarantine import GENERAL_FAULT
-from gvm_stream.allocator.settings import Settings
+from gvm_stream.allocator.settings import Settings, for_policy
 from gvm_stream.allocator.types import ClosedGroup, Disposition, Expired, Outcome, PromptId, Scored, WorkItem
 from gvm_stream.reward_signal import RewardScale
 
@@ -111,7 +111,7 @@ class OnlineAllocator:
     def __init__(
         self, settings: Settings, *, seed: int, policy: Policy | None = None, costs: Costs | None = None
     ) -> None:
-        self.settings = settings
+        self.settings = settings = for_policy(settings, policy)
         self.estimates = settings.make_estimates()
         self.prompts = Prompts(seed, self.estimates.grow, self.estimates.reset, settings.make_retirement())
         self.planner = make_planner(settings, self.estimates, seed, policy)

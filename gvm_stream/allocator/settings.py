@@ -149,10 +149,11 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     carry_over: bool = False
 
     def __post_init__(self) -> None:
-        if isinstance(self.policy, _NotNamed):
-            msgspec.structs.force_setattr(self, "policy", self._default_policy())
         largest, (low, high) = budgets.MAX_ROLLOUTS, budgets.TARGET_RANGE
         defaults = {name for name in self.__struct_fields__ if isinstance(getattr(self, name), _NotGiven)}
+        if isinstance(self.policy, _NotNamed):
+            defaults.add("policy")
+            msgspec.structs.force_setattr(self, "policy", self._default_policy())
         if isinstance(self.budget, Rollouts) and self.budget is _default_budget(self.budget.rollouts):
             defaults.add("budget")
             size = float(max(min(8, self.max_rollouts) if self.policy == "adaptive" else 8, self.min_rollouts, 1))
@@ -187,8 +188,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
     def __reduce__(self) -> tuple[partial[Settings], tuple[()]]:
         """A copy leaves the same settings to their defaults."""
-        given = {name: value for name, value in msgspec.structs.asdict(self).items() if is_given(self, name)}
-        return partial(type(self), **given), ()
+        return partial(type(self), **_given(self)), ()
 
     def check(self) -> None:
         budgets.check(self.budget)
@@ -352,9 +352,21 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
 
 def is_given(settings: Settings, name: str) -> bool:
-    """Return False if the caller has left out `budget`, `prompts_per_step`, `min_rollouts` or `max_rollouts`, so that
-    a trainer may choose it. A value that equals the default counts as given."""
+    """Return False if the caller has left out `policy`, `budget`, `prompts_per_step`, `min_rollouts` or `max_rollouts`,
+    so that a trainer may choose it. A value that equals the default counts as given."""
     return name not in settings.__dict__.get("defaults", ())
+
+
+def _given(settings: Settings) -> dict[str, Any]:
+    return {name: value for name, value in msgspec.structs.asdict(settings).items() if is_given(settings, name)}
+
+
+def for_policy(settings: Settings, policy: Policy | None) -> Settings:
+    """Return the settings for a policy that is given as an object. Those that name none lose the defaults of the
+    adaptive rule, unless that is the object."""
+    if policy is None or is_given(settings, "policy") or policy.capabilities().meets_target:
+        return settings
+    return Settings(policy="neyman", **_given(settings))
 
 
 def policy_in_words(settings: Settings) -> str:

@@ -270,7 +270,9 @@ def _own_run(given: Translated, wanted: Path) -> tuple[CallRecord, Match | None]
         return call, None
     match = find_run(call, given.keys, wanted, given.checkpoint)
     if match and (before := match.before) and before.version < VERSION:
-        given.keys = as_recorded(given.keys, before.keys, given.own)
+        now, given.keys = given.keys, as_recorded(given.keys, before.keys, given.own)
+        if kept := ", ".join(key for key in now | given.keys if now.get(key) != given.keys.get(key)):
+            given.notes.append(f"An earlier release has begun this run, which therefore keeps its own {kept}.")
         call = msgspec.structs.replace(
             call, keys=as_recorded(call.keys, before.keys, given.own), version=before.version
         )

@@ -228,6 +228,11 @@ def written(config: Config, *, for_all_hosts: bool = False) -> bytes:
     return msgspec.json.format(msgspec.json.encode({"format": FORMAT, **nested(values)}))
 
 
+def read_written(path: Path) -> Config:
+    """Return the configuration that `written` has put into a file."""
+    return msgspec.convert(migrated(msgspec.json.decode(path.read_bytes(), type=dict[str, Any]), path), Config)
+
+
 def _resolve_paths(config: Config, folder: Path) -> Config:
     """Make paths absolute if they exist beside the file or in the working directory, so that a resumed run finds them
     from anywhere. Other values (hub names, mistakes) stay as they are."""

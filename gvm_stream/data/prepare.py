@@ -19,6 +19,7 @@ import msgspec
 from gvm_stream.checks.groups import group_problem
 from gvm_stream.config import Config, DataSection, VerifierSection
 from gvm_stream.config.data import PromptSource, prompt_sources
+from gvm_stream.config.file import read_written
 from gvm_stream.config.verifier import used_kinds
 from gvm_stream.data.categories import MAX_CATEGORIES
 from gvm_stream.data.chat_template import PromptEncoder
@@ -255,7 +256,7 @@ def without_torch() -> Iterator[None]:
 
 def _read_config(path: Path) -> Config:
     try:
-        return msgspec.json.decode(path.read_bytes(), type=Config)
+        return read_written(path)
     except (OSError, msgspec.DecodeError) as error:
         raise ConfigError(f"configuration {str(path)!r} cannot be read: {error}") from error
 

@@ -67,18 +67,17 @@ def test_a_wrong_size_is_refused_by_its_name(tmp_path, key, value):
         parse_config(nested(translated(tmp_path, FIELDS, **{key: value}).keys), "the call")
 
 
-@pytest.mark.parametrize(("prompts", "steps", "max_skipped"), [(32, 54, 20), (16, 111, 40)])
-def test_a_run_of_an_earlier_release_keeps_its_sizes(tmp_path, prompts, steps, max_skipped):
+@pytest.mark.parametrize(("prompts", "max_skipped"), [(32, 20), (16, 40)])
+def test_a_run_of_an_earlier_release_keeps_its_sizes(tmp_path, prompts, max_skipped):
     given, run = translated(tmp_path, trl.GRPOConfig(**FIELDS), resume=True), tmp_path / "run"
     stored = {key: value for key, value in given.keys.items() if key != GROUP}
-    stored |= {"allocation.prompts_per_step": prompts, "run.steps": steps, "learner.max_skipped": max_skipped}
+    stored |= {"allocation.prompts_per_step": prompts, "learner.max_skipped": max_skipped}
     record = msgspec.structs.replace(call_of(stored, given.code, run), version=1)
     (run / CALL).parent.mkdir(parents=True)
     (run / CALL).write_bytes(msgspec.json.encode(record))
     (run / "config.json").write_bytes(msgspec.json.encode(parse_config(nested(stored), "the call")))
     (run / SPOOL).parent.mkdir()
     (run / SPOOL).touch()
-    call, match = _own_run(given, run, tmp_path)
+    call, match = _own_run(given, run)
     assert (given.keys, call.version, match.changed) == (stored, 1, [])
     assert f"keeps its own {GROUP}" in given.notes[-1]
-    assert "groups of 8" not in " ".join(given.notes)

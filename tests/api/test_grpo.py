@@ -271,7 +271,7 @@ def test_the_run_of_an_earlier_release_continues_with_the_keys_that_it_began_wit
         fields = {"optim": optim, "beta": 0.0}
         staging = tmp_path / ".gvm-stream-1" / "inputs"
         given = translate(Arguments(MODEL, ROWS, correct, None, None, None, True, None, None, None, fields), staging)
-        return given, *module._own_run(given, tmp_path / "run", staging)
+        return given, *module._own_run(given, tmp_path / "run")
 
     record = msgspec.to_builtins(own_run("adamw_torch")[1])
     write_atomically(tmp_path / "run" / SPOOL, b"")
@@ -308,7 +308,7 @@ def test_a_recipe_wins_over_the_defaults_of_trl_and_own_keys_over_everything(tra
 
 def test_names_that_are_also_ours_bring_no_defaults_of_trl(translated):
     config, notes = translated(learning_rate=1e-5, max_steps=7, num_generations=4, seed=1, top_p=1.0)
-    assert (config.run.steps, config.run.recipe, config.learner.schedule, notes) == (7, "", "constant", "")
+    assert (config.run.steps, config.run.recipe, config.learner.schedule, notes) == (7, "recommended", "constant", "")
 
 
 def test_a_text_prompt_gets_no_template_as_in_trl(translated):

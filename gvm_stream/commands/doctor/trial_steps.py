@@ -26,6 +26,7 @@ from msgspec.structs import replace
 from gvm_stream.commands.doctor.content import first_prompt
 from gvm_stream.commands.doctor.trial import TrialResult
 from gvm_stream.config import Config, VerifierSection
+from gvm_stream.config.file import read_written
 from gvm_stream.data.prompts import Prompt
 from gvm_stream.dependencies.unmatched import hide_unmatched
 from gvm_stream.errors import GvmStreamError, ModelError
@@ -200,7 +201,7 @@ def main(role: str, settings: str, small: str) -> int:
         os.dup2(2, 1)  # libraries print
         try:
             hide_unmatched()
-            config = msgspec.json.decode(Path(settings).read_bytes(), type=Config)
+            config = read_written(Path(settings))
             out.write(msgspec.msgpack.encode((produce if role == "producer" else learn)(config, small)))
         except Exception as error:
             report_failure(error)

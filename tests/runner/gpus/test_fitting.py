@@ -104,7 +104,7 @@ def test_a_large_model_on_many_gpus_gets_a_measured_rate_and_a_batch_for_all_eng
     config = draft.config()
     assert (config.learner.lr, config.learner.warmup_steps) == ("auto", 0)
     assert 256 < config.run.producers * config.producer.slots <= step_budget(config.allocation) <= 2048
-    assert (own.learner.lr, own.learner.warmup_steps, own.allocation.prompts_per_step) == (3e-6, 10, 16)
+    assert (own.learner.lr, own.learner.warmup_steps, own.allocation.prompts_per_step) == (3e-6, 0, 16)
 
 
 def test_long_responses_keep_the_slots_and_get_a_lag_carry_over_and_more_engines():

@@ -53,8 +53,8 @@ def test_a_baseline_and_rewards_of_several_parts_get_groups(tmp_path, given):
     found = load_config(out).allocation
     assert (found.coefficient, found.prompts_per_step, found.rollouts_per_prompt, found.min_rollouts) == (
         "rloo",
-        32,
-        2,
+        16,
+        4,
         2,
     )
 
@@ -63,10 +63,11 @@ def test_a_baseline_and_rewards_of_several_parts_get_groups(tmp_path, given):
     ("given", "expected"),
     [
         ([], ("rloo", 2)),
-        (["--run.recipe=recommended-4"], ("rloo", 4)),
+        (["--run.recipe=recommended-4"], ("rloo", 2)),
         (["--learner.advantage=grpo"], ("rloo", 4)),
-        (["--allocation.coefficient=reinforce"], ("reinforce", 1)),
-        (["--allocation.rollouts_per_prompt=1"], ("reinforce", 1)),
+        (["--allocation.coefficient=reinforce"], ("reinforce", 4)),
+        (["--run.recipe=single"], ("reinforce", 1)),
+        (["--allocation.rollouts_per_prompt=1"], ("rloo", 1)),
     ],
 )
 def test_a_pretrained_model_gets_groups_unless_single_rollouts_are_asked_for(tmp_path, monkeypatch, given, expected):
@@ -285,7 +286,7 @@ def test_a_recipe_is_written_by_name_and_none_of_its_keys_is_replaced(tmp_path, 
 def test_what_is_given_changes_what_depends_on_it(tmp_path, monkeypatch):
     monkeypatch.setattr("gvm_stream.runner.setup.decisions.TINY", 0)
     plain = drafted(tmp_path, PLAIN).config()
-    assert (plain.run.recipe, plain.run.steps) == ("recommended-5", 100)
+    assert (plain.run.recipe, plain.run.steps) == ("recommended", 100)
     assert drafted(tmp_path, PLAIN, "run.max_seconds=60").config().run.steps > 100
     for given, words in (("kind=math", "\\boxed{}"), ("kind=exact", "nothing but"), ("answer_marker=A:", "with A: ")):
         assert words in drafted(tmp_path, PLAIN, f"verifier.{given}").config().data.system
@@ -321,7 +322,7 @@ def test_competition_problems_get_room_to_reason(tmp_path, monkeypatch, question
 def test_a_cpu_gets_the_faster_engine_with_the_steps_of_the_recipe_and_a_measured_rate(
     family, given, expected, tmp_path, monkeypatch
 ):
-    monkeypatch.setattr("gvm_stream.runner.setup.decisions.vllm_release", lambda: "vllm 0.32.0")
+    monkeypatch.setattr("gvm_stream.config.engine.vllm_release", lambda: "vllm 0.32.0")
     monkeypatch.setattr("gvm_stream.runner.setup.decisions.shape_of", lambda _: SimpleNamespace(parameters=10**8))
     data, devices = (
         table(tmp_path / "sums.csv", ["question", "answer"], SUMS),
@@ -344,25 +345,10 @@ def test_a_measured_rate_decays_on_every_machine_if_the_run_has_an_end(given, ti
     assert (learner.lr, learner.schedule, learner.warmup_steps) == ("auto", schedule, 0)
 
 
-@pytest.mark.parametrize(
-    ("given", "expected"),
-    [
-        ("run.steps=100", ("linear", 10)),
-        ("run.epochs=3", ("linear", 10)),
-        ("run.max_seconds=600", ("linear", 0)),
-        ("learner.warmup_steps=3", ("linear", 3)),
-        ("run.steps=20", ("constant", 0)),
-        ("run.epochs=0.5", ("constant", 0)),
-        ("run.target_accuracy=0.8", ("constant", 0)),
-        ("learner.schedule=constant", ("constant", 0)),
-        ("run.recipe=grpo", ("constant", 0)),
-    ],
-)
-def test_a_given_rate_of_the_recommended_recipe_decays_in_long_runs_that_have_an_end(given, expected):
-    keys = ["model.path=model", "data.train=rows.jsonl", "run.recipe=recommended", "learner.lr=1e-5"]
-    draft = Draft("run.toml", [*keys, given])
+def test_a_given_rate_is_constant():
+    draft = Draft("run.toml", ["model.path=model", "data.train=rows.jsonl", "learner.lr=1e-5"])
     decide_training(draft, range(0, 2**32, 2**22), tiny=False, gpu=False)
-    assert (draft.config().learner.schedule, draft.config().learner.warmup_steps) == expected
+    assert (draft.config().learner.schedule, draft.config().learner.warmup_steps) == ("constant", 0)
 
 
 def test_categories_are_named_as_used_by_the_recipes_that_learn_from_them(tmp_path):
