@@ -12,13 +12,13 @@ from tests.support import ROOT
 PACKAGE = Path(gvm_stream.__path__[0])
 SOURCES = {path: path.read_text() for path in PACKAGE.rglob("*.py")}
 DOWNWARDS = (
-    "compat",
-    "cli vllm_plugin",
+    "__init__",
+    "cli vllm_plugin learner.__main__",
     "commands api",
     "runner",
     "display",
     "producers learner broker",
-    "diagnosis fingerprints sizing compat.replay compat.first_rule compat.second_rule compat.peak_rate",
+    "diagnosis fingerprints sizing compat migrate",
     "weights heldout_scores",
     "wire",
     "metrics",
@@ -42,6 +42,8 @@ DOWNWARDS = (
 LEVEL = {name: level for level, names in enumerate(DOWNWARDS) for name in names.split()}
 APART = ("commands", "api", "producers", "learner", "broker")
 """These import nothing of their own level either."""
+PART_OF = {"__main__": "cli", "migrate.config": "config", "migrate.journal": "broker"}
+"""A migration counts as a part of the folder whose stored data it reads."""
 
 
 @cache
@@ -68,7 +70,7 @@ def layer_of(name: str) -> str:
     """The entry of `DOWNWARDS` for a dotted name within the package."""
     first, *rest = name.removeprefix("gvm_stream.").split(".")
     inner = ".".join([first, *rest[:1]])
-    return inner if inner in LEVEL else {"__main__": "cli", "__init__": "compat"}.get(first, first)
+    return inner if inner in LEVEL else PART_OF.get(inner, first)
 
 
 def test_imports_go_downwards_only_and_no_entry_point_or_process_imports_another():
@@ -111,7 +113,7 @@ def test_the_processes_name_no_optional_method():
 
 
 def test_signs_of_ids_and_of_span_versions_are_read_at_the_wire_only():
-    sign = re.compile(r"(rollout_id|\.work|\.id) (<|>|>=) 0|spans if (v|version) ")
+    sign = re.compile(r"(rollout_id|\.id) (<|>|>=) 0|spans if (v|version) ")
     assert {folder_of(path) for path, text in SOURCES.items() if sign.search(text)} <= {"sample", "wire"}
 
 
@@ -127,7 +129,7 @@ def test_only_the_inside_of_the_sandbox_has_relative_imports():
 def test_no_two_classes_share_a_name():
     files = defaultdict(list)
     for path, tree in trees().items():
-        for node in ast.walk(tree) if folder_of(path) != "compat" else ():
+        for node in ast.walk(tree):
             if isinstance(node, ast.ClassDef):
                 files[node.name].append(path.name)
     assert {name: found for name, found in files.items() if len(found) > 1} == {}

@@ -15,7 +15,6 @@ from gvm_stream.allocator.types import (
     Outcome,
     Scored,
 )
-from gvm_stream.broker.evaluation import GREEDY
 from gvm_stream.broker.history.missing_verdicts import MissingVerdicts
 from gvm_stream.broker.journal import (
     AttemptResult,
@@ -66,8 +65,6 @@ class IncomingRollouts:
                 problems.append(f"rollout {rollout_id} of {peer.label}: {problem}")
                 invalid.add(self._state.group_of(rollout_id))
                 outcome = Failed(reason=problem, tokens=max(0, min(outcome.tokens, max_tokens)))
-            elif payload is not None and item and item.group == GREEDY and not rollout.greedy:
-                outcome = Cancelled(reason="its producer is of a release that has sampled it", tokens=outcome.tokens)
             elif payload is not None:
                 digest = xxhash.xxh3_64_intdigest(payload.tokens)
                 assert isinstance(outcome, Scored), "only a scored rollout has a payload"

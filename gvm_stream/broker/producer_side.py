@@ -44,11 +44,7 @@ class ProducerSide:
                 self.cancel_abandoned()
 
     def ask(self, peer: Peer, message: m.Ask) -> None:
-        if message.slots and self._state.comparing and not message.whole_groups:
-            reason = "it cannot judge whole groups: use the same gvm-stream everywhere"
-            self._context.send(peer.identity, m.Refused(reason=reason))
-        else:
-            peer.slots, peer.version = max(0, message.slots), message.version
+        peer.slots, peer.version = max(0, message.slots), message.version
 
     def rollouts(self, peer: Peer, message: m.RolloutReport) -> None:
         """Take messages of rollouts in the order of their numbers, each once. After a gap, the producer is told the

@@ -29,8 +29,8 @@ class Successors:
         self._waiting: dict[bytes, _Successor] = {}
 
     def must_wait(self, identity: bytes, hello: Hello, now: float) -> bool:
-        """Return whether the hello is put off. Those of earlier releases replace their predecessor at once."""
-        if hello.run is None or self._predecessor(hello, now) is None:
+        """Return whether the hello is put off."""
+        if self._predecessor(hello, now) is None:
             self._waiting.pop(identity, None)
             return False
         self._waiting.setdefault(identity, _Successor(hello))

@@ -175,7 +175,7 @@ class Rates:
         if self._seen and any(new < old for new, old in zip(now, self._seen[-1], strict=True)):
             self._seen.clear()  # the allocator was restarted and continues from an earlier saved state
         self._seen.append(now)
-        window_s = max(RATE_WINDOW_S, status.pace_s or 0)  # a long response counts only when it has ended
+        window_s = max(RATE_WINDOW_S, status.pace_s)  # a long response counts only when it has ended
         while self._seen[0][0] < now[0] - window_s and len(self._seen) > 2:
             self._seen.popleft()
 
@@ -205,7 +205,7 @@ def seconds_left(status: Status) -> float:
     """Return the time until the end of the run at its recent pace, or 0 if there is no estimate."""
     if not 0 < status.step < status.steps or status.steps == UNLIMITED_STEPS:
         return 0.0
-    return (status.seconds / status.step if status.pace_s is None else status.pace_s) * (status.steps - status.step)
+    return status.pace_s * (status.steps - status.step)
 
 
 def left(status: Status) -> str:
@@ -224,7 +224,7 @@ def line(status: Status, rates: Rates, width: int = LINE_WIDTH) -> str:
     last, speed = status.last_step, rates.per_second
     sampling = status.census.sampling if status.census else None
     waiting = _waiting(status) if speed and not speed[0] else ""
-    long_batch = not last or (status.pace_s or 0) > RATE_WINDOW_S  # within it, only the rollouts show progress
+    long_batch = not last or status.pace_s > RATE_WINDOW_S  # within it, only the rollouts show progress
     routine = status.phase == "training" or (status.phase == "evaluating" and 0 < status.step < status.steps)
     start = f"{clock(status.seconds):>5}  batch {of_steps(status.step, status.steps, '/')}"
     heldout = (

@@ -16,7 +16,7 @@ import msgspec
 
 from gvm_stream.config import Config
 from gvm_stream.environments import messages as m
-from gvm_stream.environments.messages import STOP_S as STOP_S
+from gvm_stream.environments.messages import STOP_S
 from gvm_stream.errors import DataError
 from gvm_stream.forks.client import Started, fork_module, wait_for_imports
 from gvm_stream.forks.request import VARIABLE, off

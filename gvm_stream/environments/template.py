@@ -19,8 +19,7 @@ from renderers.configs import DefaultRendererConfig
 from renderers.default import DefaultRenderer
 
 from gvm_stream.dependencies.private_names import with_decoded_tool_arguments
-from gvm_stream.models.tokens import MARK as MARK
-from gvm_stream.models.tokens import end_of_turn, framing_tokens
+from gvm_stream.models.tokens import MARK, end_of_turn, framing_tokens
 
 END_TOKENS = "end_token_ids"
 """Setting of the renderer with the end tokens that the files of the model name."""

@@ -19,4 +19,5 @@ def main() -> int:
     return cli.main(["learner", "--config", options.file, *resume, *overrides])
 
 
-sys.exit(run_program(main))
+if __name__ == "__main__":
+    sys.exit(run_program(main))

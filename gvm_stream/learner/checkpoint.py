@@ -36,10 +36,11 @@ from gvm_stream.dependencies.private_names import leaves, map_leaves
 from gvm_stream.errors import ModelError, StreamError
 from gvm_stream.files import checkpoint_folders, unused_name
 from gvm_stream.learner.distributed import gather_weights, weights_of
-from gvm_stream.learner.lora import adapter_weights, has_adapter, save_adapter
+from gvm_stream.learner.lora import adapter_weights, save_adapter
 from gvm_stream.learner.model_card import README
 from gvm_stream.learner.ranks import Ranks
 from gvm_stream.learner.retention import MIN_KEPT, CheckpointState, Retention, read_states, saved_to_stay
+from gvm_stream.models.adapters import has_adapter
 from gvm_stream.models.description import Files, for_adapter, with_dtype, write_description
 from gvm_stream.models.files import ADAPTER, base_of
 from gvm_stream.weights.adapter_file import is_adapter_file

@@ -89,17 +89,14 @@ def weights_of(model: PreTrainedModel, dtype: str | None = None) -> dict[str, Te
     return dict(iter_weights(model, getattr(torch, dtype) if dtype else None))
 
 
-def gather_weights(
-    weights: dict[str, Tensor], ranks: Ranks, into: dict[str, Tensor] | None = None, *, copy: bool = True
-) -> dict[str, Tensor]:
+def gather_weights(weights: dict[str, Tensor], ranks: Ranks) -> dict[str, Tensor]:
     """Return whole copies of the weights from `weights_of` in main memory. On ranks other than 0 the result is empty,
-    and they can continue as soon as their parts are sent. `into` are tensors to overwrite instead of creating new ones.
-    Without `copy`, those that are whole and in main memory are returned themselves."""
+    and they can continue as soon as their parts are sent."""
     copies: dict[str, Tensor] = {}
     for name, tensor in weights.items():
         found = whole(tensor)
         if ranks.first:
-            copies[name] = into[name].copy_(found) if into else found.to("cpu", copy=copy).contiguous()
+            copies[name] = found.to("cpu", copy=True).contiguous()
     return copies
 
 

@@ -22,7 +22,6 @@ from gvm_stream.estimators.losses import MAX_LOG_RATIO, Responses, kl_terms
 from gvm_stream.learner.as_published import as_published, keep_as_published
 from gvm_stream.learner.batch_plan import BatchPlan
 from gvm_stream.learner.gradient_noise import PartObserver
-from gvm_stream.learner.lora import has_adapter, without_adapter
 from gvm_stream.learner.loss import TrainingObjective
 from gvm_stream.learner.model import load_and_shard
 from gvm_stream.learner.passes import PassPlanner
@@ -30,6 +29,7 @@ from gvm_stream.learner.ranks import Ranks
 from gvm_stream.learner.step_metrics import StepMetrics
 from gvm_stream.learner.tree_costs import TreeCosts, TreeRows, why_rows
 from gvm_stream.methods import Forward, Methods, OptimizerStep
+from gvm_stream.models.adapters import has_adapter, without_adapter
 from gvm_stream.models.files import is_adapter
 from gvm_stream.models.forward import (
     Scores,

@@ -31,12 +31,9 @@ from gvm_stream.models.adapters import (
     plain_name,
     whole,
 )
-from gvm_stream.models.adapters import has_adapter as has_adapter
-from gvm_stream.models.adapters import without_adapter as without_adapter
-from gvm_stream.models.files import ADAPTER as ADAPTER
 from gvm_stream.models.files import split_revision
 from gvm_stream.models.lora_targets import lora_targets
-from gvm_stream.weights.merger import CONFIG
+from gvm_stream.weights.adapter_file import CONFIG
 
 
 def add_adapter(model: PreTrainedModel, learner: LearnerSection, checkpoint: Path | str | None) -> None:

@@ -23,8 +23,7 @@ from gvm_stream.config.data import DataSection, prompt_sources
 from gvm_stream.data.store import load_prompt_set
 from gvm_stream.errors import GvmStreamError
 from gvm_stream.models.description import Files, description, end_tokens_in, fields, to_json
-from gvm_stream.models.files import RECORD as RECORD
-from gvm_stream.models.files import text_settings
+from gvm_stream.models.files import RECORD, text_settings
 from gvm_stream.models.quantization import bitsandbytes_arguments
 from gvm_stream.models.tokens import load_tokenizer, read_template
 

@@ -25,9 +25,9 @@ from gvm_stream.errors import WeightsError
 from gvm_stream.learner.as_published import as_published
 from gvm_stream.learner.canary_text import canary_text
 from gvm_stream.learner.distributed import SharedFeed, weights_of
-from gvm_stream.learner.lora import adapter_file, adapter_weights, has_adapter, in_place_of
+from gvm_stream.learner.lora import adapter_file, adapter_weights, in_place_of
 from gvm_stream.learner.ranks import Ranks
-from gvm_stream.models.adapters import as_merged, iter_weights, whole
+from gvm_stream.models.adapters import as_merged, has_adapter, iter_weights, whole
 from gvm_stream.models.loading import compute_device, skeleton
 from gvm_stream.models.precision import dithered, fast_products
 from gvm_stream.models.vision.hooks import layout_argument, vision_of

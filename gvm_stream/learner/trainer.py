@@ -26,8 +26,10 @@ from gvm_stream.learner.loss import TrainingObjective
 from gvm_stream.learner.measured_variance import VarianceMeasurement
 from gvm_stream.learner.mini_batches import affordable_steps, deal, deal_rollouts, parts_of, parts_to_measure
 from gvm_stream.learner.mismatch import MismatchLimit, on_policy_limit
-from gvm_stream.learner.optimizers import GradientClipping, LearningRates, make_average, make_filter, make_optimizers
+from gvm_stream.learner.optimizers.choice import make_average, make_filter, make_optimizers
+from gvm_stream.learner.optimizers.clipping import GradientClipping
 from gvm_stream.learner.optimizers.filter import GradientFilter
+from gvm_stream.learner.optimizers.lr_schedule import LearningRates
 from gvm_stream.learner.out_of_memory import MemoryGuard
 from gvm_stream.learner.ranks import Ranks
 from gvm_stream.learner.rate_control import RateControl

@@ -57,7 +57,7 @@ class Pgpo(LearnerMethod):
         their positions."""
         import torch
 
-        from gvm_stream.models.forward import layouts_of, logprobs_and_entropies, response_states
+        from gvm_stream.models.forward import layouts_of, response_scores, response_states
         from gvm_stream.models.packing import micro_batch
 
         model, samples = self.learner.model, batch.samples
@@ -67,7 +67,7 @@ class Pgpo(LearnerMethod):
         )
         with torch.no_grad():
             states = response_states(model, text, layouts)
-            logprobs, _ = logprobs_and_entropies(model, text, states, self.config.sampling.temperature)
+            logprobs = response_scores(model, text, states, self.config.sampling.temperature).logprobs
         torch.clear_autocast_cache()  # older torch would reuse these casts, which have no gradient
         return logprobs
 

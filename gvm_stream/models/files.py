@@ -59,14 +59,14 @@ def _from_hub(source: str, download: bool) -> Path:
     return Path(source)
 
 
-def require_model(source: str, key: str = "model.path") -> None:
+def require_model(source: str) -> None:
     """Raise ConfigError if there is no such model. A hub that cannot be reached passes, since a restart may help."""
     if any((small_files(source) / name).is_file() for name in ("config.json", ADAPTER)):
         return
     if Path(source).exists() or _hub_lacks(source):
         raise ConfigError(
-            f"{key} = {source!r} leads to no model; expected a folder with config.json or {ADAPTER}, or the name of a "
-            "model that the hub lets you read"
+            f"model.path = {source!r} leads to no model; expected a folder with config.json or {ADAPTER}, or the name "
+            "of a model that the hub lets you read"
         )
 
 

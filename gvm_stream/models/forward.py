@@ -82,16 +82,8 @@ def _unpacked() -> Iterator[None]:
 
 
 def response_logprobs(model: PreTrainedModel, batch: MicroBatch, temperature: float) -> Tensor:
-    """Return the first result of `logprobs_and_entropies`, under softmax(logits / temperature)."""
-    return logprobs_and_entropies(model, batch, response_states(model, batch), temperature)[0]
-
-
-def logprobs_and_entropies(
-    model: PreTrainedModel, batch: MicroBatch, states: Tensor, temperature: float, token_ids: Tensor | None = None
-) -> tuple[Tensor, Tensor]:
-    """Return the `logprobs` and `entropies` of `response_scores`; given `token_ids`, its `candidates` for the first."""
-    scores = response_scores(model, batch, states, temperature, token_ids)
-    return scores.logprobs if token_ids is None else scores.candidates, scores.entropies
+    """Return the `logprobs` of `response_scores`, under softmax(logits / temperature)."""
+    return response_scores(model, batch, response_states(model, batch), temperature).logprobs
 
 
 def response_scores(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from itertools import pairwise
 
 import numpy as np
 import numpy.typing as npt
@@ -79,18 +78,6 @@ class MicroBatch:
         """Return the log-probs at sampling [B, T], given those of the learner. Demonstrations have the learner's own,
         so that their ratio is 1."""
         return self.logprobs.where(~self.logprobs.isnan(), logprobs.detach())
-
-
-def pack(samples: Sequence[Sample], max_tokens: int, device: torch.device | str = "cpu") -> list[MicroBatch]:
-    """Arrange samples of one context each in micro-batches of at most `max_tokens` tokens, including padding. A longer
-    sample gets its own.
-
-    The longest come first, so that a lack of memory shows at once. They are split where this takes the least time,
-    which is counted as the number of tokens, including padding, plus PASS for every micro-batch.
-    """
-    longest_first = sorted(samples, key=lambda sample: sample.length, reverse=True)
-    bounds = cheapest_bounds(np.array([sample.length for sample in longest_first]), max_tokens, PASS)
-    return [micro_batch(longest_first[first:stop], device) for first, stop in pairwise(bounds)]
 
 
 def computed_tokens(micro_batches: Sequence[MicroBatch]) -> int:

@@ -29,7 +29,7 @@ async def first_weights(link: Link, leave: trio.Event) -> bool:
 
 
 def with_learners_dtype(config: Config, weights: WeightsInfo | None) -> Config:
-    """Return `config` with the type of these weights. A learner of an earlier release does not name it."""
+    """Return `config` with the type of these weights."""
     if weights and weights.canary and weights.canary.dtype in ("float32", "bfloat16"):
         return replace(config, model=replace(config.model, dtype=weights.canary.dtype))
     return config

@@ -263,7 +263,7 @@ class Session:
 
     async def _ask(self) -> None:
         if not (self._leaving or self._quarantined) and self._updates.version >= 0:
-            await self._tell(m.Ask(slots=self._credits.orders, version=self._updates.version, whole_groups=True))
+            await self._tell(m.Ask(slots=self._credits.orders, version=self._updates.version))
 
     async def _tell(self, message: m.Ask | m.Loaded) -> None:
         """Send a message whose values the heartbeats repeat, in case it is lost."""

@@ -176,7 +176,6 @@ class Verdicts:
             extra_tokens=extra,
             parts=verdict.parts,
             guessed=verdict.guessed,
-            greedy=request.temperature == 0,
             explanation=verdict.explanation,
             judge_usage=usage,
             rejected="" if verdict.accepted else self._answer(completion, verdict)[: m.MAX_ANSWER_CHARACTERS],

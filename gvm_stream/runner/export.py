@@ -223,8 +223,9 @@ def _files(config: Config, run: Path, source: Path) -> Files:
     """Return all files but the weights for the export of a checkpoint. Earlier releases saved them through transformers
     and without a model card, so theirs are made again, from the original if it is still there."""
     from gvm_stream.learner.checkpoint import damage_of
-    from gvm_stream.learner.model_card import RECORD, trained_files
+    from gvm_stream.learner.model_card import trained_files
     from gvm_stream.models.description import files_in
+    from gvm_stream.models.files import RECORD
 
     if source.name != "best" and (damage := damage_of(source, model_only=True)):
         sys.stderr.write(f"warning: {source} has changed since it was saved: {plain(damage)}\n")
@@ -279,7 +280,8 @@ def _save(weights: dict[str, Tensor], folder: Path) -> None:
 
 def _usage(out: Path, *, adapter: bool) -> str:
     """Return the model card of an export as lines for the terminal."""
-    from gvm_stream.learner.model_card import ADAPTER_NOTE, RECORD, statements
+    from gvm_stream.learner.model_card import ADAPTER_NOTE, statements
+    from gvm_stream.models.files import RECORD
 
     try:
         stated = statements(json.loads((out / RECORD).read_bytes()))

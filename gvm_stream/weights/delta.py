@@ -16,12 +16,10 @@ import numpy as np
 import numpy.typing as npt
 
 from gvm_stream.errors import WireError
-from gvm_stream.weights.deflate_delta import MAX_CHANGED as MAX_CHANGED
-from gvm_stream.weights.deflate_delta import apply_deflate_delta
 
 CHUNK_BYTES = 4 << 20
-_MARK = b"\2"
-"""First byte of a delta. No deflated one begins with it."""
+MAX_CHANGED = 0.25
+"""Share of changed words above which a chunk is sent as it is: encoding would take longer than sending."""
 _LIST = struct.Struct("<III")
 """Header of a list: its length, the number of escaped values, and its compressed size."""
 _BYTE, _HALF = 255, 15
@@ -48,17 +46,14 @@ def encode_delta(old: bytes, new: bytes) -> bytes | None:
             return None
         steps.append(difference.take(changed))
         places.append((fours.astype(np.uint32) + first).take(changed >> 2) << 2 | changed.astype(np.uint32) & 3)
-    return _MARK + _packed(np.diff(np.concatenate(places)), _BYTE) + _packed(np.concatenate(steps) + _ZERO, _HALF)
+    return _packed(np.diff(np.concatenate(places)), _BYTE) + _packed(np.concatenate(steps) + _ZERO, _HALF)
 
 
 def patch(chunk: bytearray | memoryview, delta: bytes) -> None:
     """Turn an old chunk into the one for which `encode_delta` gave `delta`. Raise WireError if it is no delta of it."""
-    if not delta.startswith(_MARK):
-        chunk[:] = apply_deflate_delta(bytes(chunk), delta)
-        return
     try:
         words = np.frombuffer(chunk, "<u2")
-        gaps, end = _unpacked(delta, len(_MARK), _BYTE, len(words))
+        gaps, end = _unpacked(delta, 0, _BYTE, len(words))
         steps, _ = _unpacked(delta, end, _HALF, len(words))
         np.add.at(words, gaps.cumsum(out=gaps), steps - _ZERO)
     except (struct.error, OSError, ValueError, IndexError) as error:

@@ -85,7 +85,7 @@ class Fetch:
 
     async def _chunk(self, socket: ZmqSocket, offset: int) -> Chunk:
         version, base = self.info.version, self.base.version if self.base else None
-        request = ChunkRequest(version=version, offset=offset, base=base, adapter=self.adapter, zstd=True)
+        request = ChunkRequest(version=version, offset=offset, base=base, adapter=self.adapter)
         await socket.send([encode(request)])
         with trio.move_on_after(self.stream.silence_s):
             while True:

@@ -19,7 +19,6 @@ import trio
 from gvm_stream.errors import WeightsError
 from gvm_stream.processes.program import module_command, run_program
 from gvm_stream.processes.system import keep_freed_memory
-from gvm_stream.weights.adapter_file import CONFIG as CONFIG
 from gvm_stream.weights.adapter_file import AdapterLoader
 
 KEPT_BYTES = 2000 << 20

@@ -20,9 +20,7 @@ from cachetools import LRUCache, cached
 from gvm_stream.config import StreamSection
 from gvm_stream.errors import WireError
 from gvm_stream.processes.system import keep_freed_memory
-from gvm_stream.weights.deflate_delta import encode_deflate_delta
-from gvm_stream.weights.delta import CHUNK_BYTES as CHUNK_BYTES
-from gvm_stream.weights.delta import encode_delta
+from gvm_stream.weights.delta import CHUNK_BYTES, encode_delta
 from gvm_stream.weights.files import published_path, read_chunk
 from gvm_stream.weights.sidecar import run_sidecar
 from gvm_stream.wire.codec import decode_to_weight_server, encode
@@ -43,7 +41,7 @@ def answer(folder: Path, request: ChunkRequest) -> Message:
         if (
             request.base is not None
             and not request.adapter
-            and (delta := _delta(folder, request.base, version, offset, zstd=request.zstd))
+            and (delta := _delta(folder, request.base, version, offset))
         ):
             return Chunk(version=version, offset=offset, data=delta, delta=True)
         data = read_chunk(published_path(folder, version, adapter=request.adapter), offset)
@@ -53,14 +51,14 @@ def answer(folder: Path, request: ChunkRequest) -> Message:
 
 
 @cached(LRUCache(CACHE_BYTES, lambda delta: 1024 + len(delta)), condition=threading.Condition())
-def _delta(folder: Path, base: int, version: int, offset: int, *, zstd: bool) -> bytes:
+def _delta(folder: Path, base: int, version: int, offset: int) -> bytes:
     """Return a delta, which is computed once however many hosts ask for it, or nothing if there is none that pays."""
     try:
         old = read_chunk(published_path(folder, base), offset)
     except FileNotFoundError:
         return b""
     new = read_chunk(published_path(folder, version), offset)
-    return (encode_delta if zstd else encode_deflate_delta)(old, new) or b""
+    return encode_delta(old, new) or b""
 
 
 async def serve(folder: Path, socket: ZmqSocket) -> None:

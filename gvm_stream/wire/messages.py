@@ -1,8 +1,8 @@
 """The messages between the allocator and its peers, as typed and tagged MessagePack structs.
 
 All peers talk to the allocator's ROUTER socket from a DEALER socket. Token ids and log-probs are sent as raw
-little-endian int32 and float32 bytes. New fields are only ever appended. `PROTOCOL` changes when an old peer could
-misread a new one; the allocator refuses a hello with another number, and the error names both numbers.
+little-endian int32 and float32 bytes. `PROTOCOL` changes whenever peers of two versions could misread each other; the
+allocator refuses a hello with another number. Messages that the spool stores only gain fields with defaults.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from gvm_stream.allocator.monitoring.census import Census
 from gvm_stream.allocator.types import Cancelled, Failed, Scored, Unscorable
 from gvm_stream.reward_signal import RewardScale, is_success
 
-PROTOCOL = 4
+PROTOCOL = 5
 MAX_ANSWER_CHARACTERS = 80
 
 Role = Literal["producer", "learner", "observer"]
@@ -62,7 +62,7 @@ class Hello(Message, tag="hello", frozen=True, kw_only=True):
     in_hand: dict[int, int] = {}
     """Producer: maps the rollout id of every item in flight to its attempt."""
     run: RunIdentity | None = None
-    """None from observers and from earlier releases."""
+    """None from observers."""
 
 
 class Goodbye(Message, tag="goodbye", frozen=True, kw_only=True):
@@ -165,8 +165,6 @@ class Ask(Message, tag="ask", frozen=True, kw_only=True):
     """Greatest number of items that the producer takes at once. Its credit is this number minus the items in flight."""
     version: int
     """Policy version that the engine samples with."""
-    whole_groups: bool = False
-    """True if the producer can judge whole groups, which those of earlier releases cannot."""
 
 
 class Loaded(Message, tag="loaded", frozen=True, kw_only=True):
@@ -194,8 +192,6 @@ class Rollout(Message, tag="rollout", frozen=True, kw_only=True):
     explanation: str = ""
     judge_usage: tuple[int, int] = (0, 0)
     """Number of calls to a judge, and of its tokens, since the producer's last rollout."""
-    greedy: bool = False
-    """True if it was decoded greedily. Producers of earlier releases ignore `WorkOrder.greedy`."""
     error: str = ""
     """As in `VerdictScored`."""
 
@@ -289,11 +285,6 @@ class NoiseStats(Message, frozen=True, kw_only=True):
         """Variance times tokens: the cost of a batch at equal precision, as halving the variance takes twice the
         tokens."""
         return self.variance * self.tokens
-
-    @property
-    def snr(self) -> float:
-        """Signal-to-noise ratio of the gradient; infinite if there is no noise."""
-        return self.signal / self.variance if self.variance > 0 else math.inf
 
     @property
     def noise_scale(self) -> float:
@@ -754,8 +745,8 @@ class Status(Message, tag="status", frozen=True, kw_only=True):
     """A sentence about the evaluations that do not compete with later ones; empty if all do."""
     sampled: int = 0
     """Number of responses that have come back from the verifier, those of evaluations included."""
-    pace_s: float | None = None
-    """Mean time from one recent batch to the next; 0 before the second batch, and None from an earlier release."""
+    pace_s: float = 0.0
+    """Mean time from one recent batch to the next; 0 before the second batch."""
     reward_note: str = ""
     """A sentence about how the rewards are read, which names no fault; empty if there is nothing to say."""
     harm: str = ""

@@ -18,8 +18,6 @@ class ChunkRequest(Message, tag="chunk?", frozen=True, kw_only=True):
     """A version that the producer has. The answer may be the difference from it."""
     adapter: bool = False
     """Whether the bytes are those of the version's adapter."""
-    zstd: bool = False
-    """Whether the producer reads the deltas of `weights.delta`, and not only those of `weights.deflate_delta`."""
 
 
 class Chunk(Message, tag="chunk", frozen=True, kw_only=True):

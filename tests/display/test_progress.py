@@ -37,10 +37,11 @@ def plain() -> Progress:
 def test_plain_progress_is_a_line_now_and_then(capsys: pytest.CaptureFixture[str]) -> None:
     with plain() as progress:
         for seconds in (250, 251):
-            progress.show(status(seconds=seconds))
+            progress.show(status(seconds=seconds, pace_s=250 / 34))
         progress.note("producer-0 ended")
-    first, line, note = capsys.readouterr().out.splitlines()
+    first, measured, line, note = capsys.readouterr().out.splitlines()
     assert first.startswith("run directory runs/a  allocation neyman")
+    assert measured.startswith("Measured: a batch takes")
     assert line == " 4:10  batch 34/120  10:32 left  reward 0.412  held-out 0.465 at batch 30"
     assert note == "producer-0 ended"
 

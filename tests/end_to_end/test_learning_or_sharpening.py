@@ -20,14 +20,13 @@ def finished(monkeypatch):
     usual = peers.prompt_set()
     heldout = tuple(replace(usual.heldout[0], id=f"heldout-{row}") for row in range(50))
 
-    def run(sampled, greedy, *, knows_greedy=True, prompts=50):
+    def run(sampled, greedy, *, prompts=50):
         monkeypatch.setattr(peers, "prompt_set", lambda *_: replace(usual, heldout=heldout[:prompts]))
 
         def finish(producer):
             order, version = next(iter(producer.orders.values()))
             solved = int(order.prompt.split("-")[1]) < (greedy if order.greedy else sampled)[version > 0]
-            rollout = peers.rollout_of(order, reward=float(solved), version=version)
-            producer.report([replace(rollout, greedy=rollout.greedy and knows_greedy)])
+            producer.report([peers.rollout_of(order, reward=float(solved), version=version)])
 
         monkeypatch.setattr(peers.Producer, "finish", finish)
         stage, _, _ = peers.ready(replace(peers.config(steps=2), eval=EvalSection(samples=2, greedy=True)), p=64)
@@ -149,11 +148,6 @@ def test_a_single_held_out_prompt_gives_no_verdict(finished, solved):
     verdict = learned(finished(solved, solved, prompts=1))
     assert verdict.answer == "Cannot be told"
     assert "interval" not in verdict.text
-
-
-def test_what_a_producer_of_an_earlier_release_has_sampled_is_not_taken_for_greedy(finished):
-    report = finished((17, 31), (17, 31), knows_greedy=False)
-    assert (report["heldout_after"], report["heldout_greedy"]) == (0.62, [None, None])
 
 
 @pytest.mark.parametrize("prompts", [4, 32, 300])

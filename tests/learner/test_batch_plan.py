@@ -17,10 +17,11 @@ from gvm_stream.estimators.advantages import Allocated, Group, Grpo, Opob, Raft,
 from gvm_stream.estimators.losses import Gvpo
 from gvm_stream.learner.batch_plan import copies
 from gvm_stream.learner.mini_batches import deal_rollouts
-from gvm_stream.models.packing import PASS, pack, padding_share
+from gvm_stream.models.packing import PASS, padding_share
 from gvm_stream.sample import Sample
 from gvm_stream.wire.messages import TrainGroup, TrainRollout
 from gvm_stream.wire.samples import decode_group
+from tests.support.packing import pack
 from tests.support.samples import sample, token_ids
 from tests.support.train_groups import RLOO, float32, group, int32, planned, rollout
 

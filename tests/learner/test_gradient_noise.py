@@ -76,14 +76,9 @@ def test_parts_that_agree_have_no_noise_whatever_their_sizes() -> None:
 def test_ratios_of_signal_and_noise() -> None:
     noise = NoiseStats(variance=2.0, standard_error=0.5, signal=4.0, tokens=100, allocated=200.0, shadow=None)
     assert noise.variance_tokens == 200
-    assert noise.snr == 2
     assert noise.noise_scale == 50  # half the tokens, twice the variance: as large as the signal
-    assert (
-        NoiseStats(variance=0.0, standard_error=0.0, signal=4.0, tokens=1, allocated=0.0, shadow=None).snr == math.inf
-    )
     unseen = NoiseStats(variance=2.0, standard_error=1.0, signal=-1.0, tokens=1, allocated=2.0, shadow=None)
     assert unseen.noise_scale == math.inf
-    assert unseen.snr == -0.5
 
 
 def test_estimates_are_unbiased_for_parts_of_unequal_sizes_and_the_standard_error_is_safe() -> None:

@@ -13,7 +13,7 @@ from gvm_stream.config import LearnerSection, ModelSection
 from gvm_stream.estimators.advantages import ADVANTAGES, Group, Measured
 from gvm_stream.learner.trainer import Trainer
 from gvm_stream.models.forward import response_logprobs
-from gvm_stream.models.packing import pack
+from tests.support.packing import pack
 from tests.support.samples import sample
 from tests.support.train_groups import int32
 from tests.support.training import (

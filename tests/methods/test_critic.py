@@ -16,8 +16,8 @@ from gvm_stream.estimators.poise import CrossRollout, Poise
 from gvm_stream.estimators.ridge import Ridge
 from gvm_stream.learner.trainer import Trainer
 from gvm_stream.methods import Forward, critic
-from gvm_stream.models.packing import pack
 from gvm_stream.sample import SampleKind
+from tests.support.packing import pack
 from tests.support.samples import learner_of, sample, token_ids
 from tests.support.tiny_models import tiny_model
 from tests.support.training import first_gradient, good_and_bad, group, make_config, make_model, rollout, train

@@ -26,7 +26,6 @@ from gvm_stream.estimators.with_answers import Brpo, Remax
 from gvm_stream.learner.loss import TrainingObjective
 from gvm_stream.methods import load_methods
 from gvm_stream.methods.extra_answers import ExtraAnswersMethod
-from gvm_stream.models.packing import pack
 from gvm_stream.producers.engines.base import Request
 from gvm_stream.wire import messages as m
 from gvm_stream.wire.check import open_rollouts
@@ -36,6 +35,7 @@ from gvm_stream.wire.payload import unpack
 from gvm_stream.wire.shared_config import shared_config_of
 from tests.support import ROOT, train_groups
 from tests.support.doubles import ENDLESS
+from tests.support.packing import pack
 from tests.support.sessions import FOR_EVER, Stage, order, staged
 from tests.support.train_groups import planned
 

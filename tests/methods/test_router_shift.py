@@ -18,8 +18,8 @@ from gvm_stream.learner.model import checkpoint_layers
 from gvm_stream.learner.trainer import Trainer
 from gvm_stream.methods import Forward
 from gvm_stream.models.forward import response_states
-from gvm_stream.models.packing import pack
 from gvm_stream.sample import Sample
+from tests.support.packing import pack
 from tests.support.samples import learner_of, sample, token_ids
 from tests.support.tiny_models import tiny_model
 from tests.support.training import good_and_bad, make_config, make_model

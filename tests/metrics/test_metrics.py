@@ -19,10 +19,11 @@ from hypothesis import strategies as st
 from prometheus_client.parser import text_string_to_metric_families
 
 from gvm_stream.config import MetricsSection
-from gvm_stream.metrics import PORTS_TRIED, TABLE, Metrics, Role
+from gvm_stream.metrics import TABLE, Metrics
+from gvm_stream.metrics.endpoint import PORTS_TRIED
 from gvm_stream.metrics.gpu import watch_gpu
 from gvm_stream.metrics.health import Health
-from gvm_stream.metrics.table import ACCEPTANCE, ROLES, SECONDS, TOKENS, by_acceptance
+from gvm_stream.metrics.table import ACCEPTANCE, ROLES, SECONDS, TOKENS, Role, by_acceptance
 from tests.support.ports import occupied
 
 

@@ -17,8 +17,8 @@ from gvm_stream.learner.model import checkpoint_layers, load_model
 from gvm_stream.models import logprobs as module
 from gvm_stream.models.forward import response_logprobs
 from gvm_stream.models.logprobs import token_grad_sq_norms, token_logprobs
-from gvm_stream.models.packing import pack
 from gvm_stream.sample import Sample
+from tests.support.packing import pack
 from tests.support.samples import sample, token_ids
 from tests.support.tiny_models import FAMILIES, VOCABULARY, random_prompts, save_tiny_model, tiny_model
 

@@ -9,13 +9,13 @@ from transformers.utils import ModelOutput
 from gvm_stream.config import Config
 from gvm_stream.errors import DataError
 from gvm_stream.models.forward import response_logprobs
-from gvm_stream.models.packing import pack
 from gvm_stream.producers.engines.base import Completion
 from gvm_stream.verify.verdict import VerdictScored, VerdictUnscorable
 from gvm_stream.weights.causal_lm import load_causal_lm
 from gvm_stream.wire.messages import TrainGroup, TrainRollout
 from gvm_stream.wire.payload import CONTEXT, OBSERVED
 from tests.support.episodes import configured, ended, environments, request
+from tests.support.packing import pack
 from tests.support.train_groups import RLOO, planned
 
 pytestmark = [pytest.mark.stream, pytest.mark.timeout(400)]

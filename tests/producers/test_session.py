@@ -402,9 +402,9 @@ async def test_orders_asked_for_follow_what_the_engine_can_keep_running(tmp_path
         stage.engine.fullness = EngineLoad(running=2, waiting=2, cache_used=0.4, preemptions=3)
         await stage.join(stage.weights(0))
         await stage.asked(version=0)
-        assert await stage.allocator.receive() == m.Ask(slots=3, version=0, whole_groups=True)  # two, and one at hand
-        assert await stage.allocator.receive() == m.Ask(slots=4, version=0, whole_groups=True)  # nothing put back since
-        assert await stage.allocator.receive() == m.Ask(slots=5, version=0, whole_groups=True)
+        assert await stage.allocator.receive() == m.Ask(slots=3, version=0)  # two, and one at hand
+        assert await stage.allocator.receive() == m.Ask(slots=4, version=0)  # nothing put back since
+        assert await stage.allocator.receive() == m.Ask(slots=5, version=0)
         stage.allocator.say(m.Stop(reason="s", final=True))
 
 

@@ -11,8 +11,9 @@ from gvm_stream.config.dotted_keys import nested
 from gvm_stream.config.file import parse_config
 from gvm_stream.data.prompts import Prompt, PromptSet
 from gvm_stream.data.store import save_prompt_set
-from gvm_stream.learner.model_card import RECORD, trained_files
+from gvm_stream.learner.model_card import trained_files
 from gvm_stream.models.description import write_description
+from gvm_stream.models.files import RECORD
 from gvm_stream.models.vision.processor import PromptImages, load_processor
 from tests.support.families import save_family
 from tests.support.vision import picture

@@ -80,7 +80,6 @@ def rollout_of(order: m.WorkOrder, *, reward: float = 1.0, tokens: int = 3, vers
             ((version, 0, tokens),) if tokens else (),
             truncated=False,
         ),
-        greedy=order.greedy,
     )
 
 

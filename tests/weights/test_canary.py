@@ -17,13 +17,13 @@ from gvm_stream.learner.model import checkpoint_layers, load_model
 from gvm_stream.learner.publisher import canary_of, rounding_of
 from gvm_stream.learner.ranks import Ranks
 from gvm_stream.models.forward import response_logprobs
-from gvm_stream.models.packing import pack
 from gvm_stream.producers.weight_updates import canary_tolerance
 from gvm_stream.weights.canary import LENGTH, canary_logprobs, canary_tokens
 from gvm_stream.weights.causal_lm import copy_weights, load_causal_lm
 from gvm_stream.weights.publish import publish
 from gvm_stream.wire.messages import Canary
 from tests.support.families import save_family
+from tests.support.packing import pack
 from tests.support.samples import sample
 from tests.support.tiny_models import FAMILIES, VOCABULARY, save_tiny_model, tiny_model
 

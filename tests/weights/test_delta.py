@@ -10,11 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gvm_stream.errors import WireError
-from gvm_stream.weights.deflate_delta import apply_deflate_delta, encode_deflate_delta
 from gvm_stream.weights.delta import CHUNK_BYTES, encode_delta, patch
-from gvm_stream.weights.files import published_path
-from gvm_stream.weights.server import answer
-from gvm_stream.wire.weight_messages import ChunkRequest
 
 
 def apply_delta(old, delta):
@@ -59,11 +55,3 @@ def test_a_damaged_delta_gives_an_error_or_a_chunk_for_the_checksum(start, inser
     delta = encode_delta(bytes(1002), b"\1\0" * 9 + bytes(982) + b"\xff\7")
     with suppress(WireError):
         assert len(apply_delta(bytes(1002), delta[:start] + inserted + delta[start + removed :])) == 1002
-
-
-def test_hosts_and_learners_of_earlier_releases_keep_their_deltas(tmp_path):
-    old, new = bytes(66), bytes(65) + b"\1"
-    for version, content in enumerate((old, new)):
-        published_path(tmp_path, version).write_bytes(content)
-    assert apply_deflate_delta(old, answer(tmp_path, ChunkRequest(version=1, offset=0, base=0)).data) == new
-    assert apply_delta(old, encode_deflate_delta(old, new)) == apply_delta(old, encode_delta(old, new)) == new

@@ -8,7 +8,8 @@ from gvm_stream.config import Config
 from gvm_stream.environments.agents.function import load_agent
 from gvm_stream.environments.factory import FactoryAgent
 from gvm_stream.environments.tools.functions import Schema, tool_schemas
-from gvm_stream.environments.tools.syntax import ChatMessage, ToolSyntax
+from gvm_stream.environments.tools.loop import ChatMessage
+from gvm_stream.environments.tools.syntax import ToolSyntax
 from gvm_stream.errors import ConfigError
 from gvm_stream.user_code import with_secrets
 

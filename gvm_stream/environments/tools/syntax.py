@@ -9,7 +9,7 @@ from gvm_stream.config import Config
 from gvm_stream.dependencies.installed import install_advice
 from gvm_stream.environments.start import setup_of
 from gvm_stream.environments.tools.functions import Schema
-from gvm_stream.environments.tools.loop import ChatMessage as ChatMessage
+from gvm_stream.environments.tools.loop import ChatMessage
 from gvm_stream.errors import ConfigError
 from gvm_stream.models.tokens import load_tokenizer, response_decoder
 

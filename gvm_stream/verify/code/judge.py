@@ -19,7 +19,8 @@ from gvm_stream.verify.code.confinement import require_sandbox
 from gvm_stream.verify.code.extract import extract_program
 from gvm_stream.verify.code.gold import CodeGold, read_tests
 from gvm_stream.verify.code.jail import runner
-from gvm_stream.verify.code.sandbox import SHOWN, ProgramExit, Sandbox, SandboxError, common_imports, open_sandbox
+from gvm_stream.verify.code.jail_process import SHOWN, SandboxError
+from gvm_stream.verify.code.sandbox import ProgramExit, Sandbox, common_imports, open_sandbox
 from gvm_stream.verify.code.suite import read_suite
 from gvm_stream.verify.code.syntax import Definition, Import, bound_names, is_stub, starter_statements
 from gvm_stream.verify.verdict import Verdict, VerdictScored, VerdictUnscorable

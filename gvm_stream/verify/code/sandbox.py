@@ -16,8 +16,6 @@ from gvm_stream.config import CodeSection
 from gvm_stream.processes.system import memory_file
 from gvm_stream.verify.code.confinement import confinement
 from gvm_stream.verify.code.jail_process import GRACE_S, JailProcess, content, failure
-from gvm_stream.verify.code.jail_process import SHOWN as SHOWN
-from gvm_stream.verify.code.jail_process import SandboxError as SandboxError
 
 _IMPORT = re.compile(r"^(?:try: )?(?:import|from) .*", re.MULTILINE)
 _COMMON = re.compile(

@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from gvm_stream.config import MathSection
-from gvm_stream.verify.answers import unreadable
-from gvm_stream.verify.extraction.extract import LETTER, VALUE, Extraction, gold_answer
-from gvm_stream.verify.extraction.extract import extract as find_answer  # the old path `math.extract` takes that name
-from gvm_stream.verify.math.compare import Comparison, UnreadableGold, compare, readable_gold
+from gvm_stream.verify.answers import UnreadableGold, unreadable
+from gvm_stream.verify.extraction.extract import LETTER, VALUE, Extraction, extract, gold_answer
+from gvm_stream.verify.math.compare import Comparison, compare, readable_gold
 from gvm_stream.verify.math.words import option
 from gvm_stream.verify.verdict import Verdict, VerdictScored
 
@@ -23,9 +22,9 @@ def verify_math(gold: str, response: str, options: MathSection, marker: str) -> 
     """
     expected = gold_answer(gold)
     letter, content = option(expected)
-    found = find_answer(response, options, marker, LETTER if letter and not content else VALUE)
+    found = extract(response, options, marker, LETTER if letter and not content else VALUE)
     if letter and not found.answers:  # the letter may be a formula: "Hence x = C."
-        found = find_answer(response, options, marker)
+        found = extract(response, options, marker)
     if len(found.answers) == 1 and found.answers[0].replace("$", "") == gold.replace("$", "").strip():
         found = Extraction((expected,), found.rule)  # the sentence of the gold answer, word for word
     try:

@@ -25,7 +25,7 @@ from collections.abc import Callable, Sequence
 import msgspec
 
 from gvm_stream.config import MathSection
-from gvm_stream.verify.answers import UnreadableGold as UnreadableGold
+from gvm_stream.verify.answers import UnreadableGold
 from gvm_stream.verify.extraction.normalise import gold_text, normalise, squeezed
 from gvm_stream.verify.extraction.units import split_unit
 from gvm_stream.verify.math.formulas.exact import TooBig

@@ -16,7 +16,9 @@ from torch.distributed.tensor import DTensor, distribute_tensor
 from gvm_stream.checks import before_start
 from gvm_stream.config import LearnerSection
 from gvm_stream.errors import ConfigError
-from gvm_stream.learner.optimizers import Optimizers, adamw_8bit, make_optimizers
+from gvm_stream.learner.optimizers import adamw_8bit
+from gvm_stream.learner.optimizers.choice import make_optimizers
+from gvm_stream.learner.optimizers.together import Optimizers
 from gvm_stream.learner.ranks import join_ranks
 from tests.support import forks
 

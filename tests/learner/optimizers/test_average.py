@@ -8,8 +8,9 @@ from torch import nn
 
 from gvm_stream.config import LearnerSection
 from gvm_stream.errors import ConfigError
-from gvm_stream.learner.optimizers import WeightAverage, make_average
+from gvm_stream.learner.optimizers.average import WeightAverage
 from gvm_stream.learner.optimizers.bema import BiasCorrectedAverage
+from gvm_stream.learner.optimizers.choice import make_average
 
 
 def test_the_average_forgets_where_it_began() -> None:

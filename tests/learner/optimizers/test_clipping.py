@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from gvm_stream.config.file import parse_config
-from gvm_stream.learner.optimizers import GradientClipping
+from gvm_stream.learner.optimizers.clipping import GradientClipping
 
 
 def applied(clipping, norms, outcomes=(False, True)):

@@ -13,7 +13,7 @@ from torch.distributed.tensor import DTensor, Shard, distribute_tensor
 
 from gvm_stream.config import LearnerSection
 from gvm_stream.errors import ConfigError
-from gvm_stream.learner.optimizers import make_optimizers
+from gvm_stream.learner.optimizers.choice import make_optimizers
 
 
 def make(model: nn.Module, **learner: Any) -> Any:

@@ -9,7 +9,7 @@ from transformers import get_scheduler
 
 from gvm_stream.config import LearnerSection
 from gvm_stream.errors import ConfigError
-from gvm_stream.learner.optimizers import LearningRates, rate_scale
+from gvm_stream.learner.optimizers.lr_schedule import LearningRates, rate_scale
 from gvm_stream.learner.step_metrics import StepMetrics
 from gvm_stream.wire.messages import NoiseStats
 from tests.support.training import make_config

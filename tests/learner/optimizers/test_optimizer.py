@@ -7,7 +7,9 @@ import torch
 from torch import nn
 
 from gvm_stream.config import LearnerSection
-from gvm_stream.learner.optimizers import clip_gradient, make_optimizer, make_optimizers
+from gvm_stream.learner.optimizers.adamw import make_optimizer
+from gvm_stream.learner.optimizers.choice import make_optimizers
+from gvm_stream.learner.optimizers.clipping import clip_gradient
 from gvm_stream.learner.optimizers.lr_schedule import rate_scale
 from tests.support.tiny_models import FAMILIES, tiny_model
 

@@ -19,12 +19,12 @@ from gvm_stream.commands.doctor.trial import trial
 from gvm_stream.config import StreamSection
 from gvm_stream.config.file import load_config
 from gvm_stream.errors import ModelError, WeightsError
-from gvm_stream.models.packing import pack
 from gvm_stream.producers.engines.base import Request
 from gvm_stream.producers.engines.vllm import server_client, server_engine
 from gvm_stream.producers.engines.vllm.server_engine import VllmServerEngine
 from gvm_stream.weights.causal_lm import expected_shapes
 from tests.support import forks
+from tests.support.packing import pack
 from tests.support.samples import sample, teacher_of
 from tests.support.stream_processes import CONFIG, report, started, steady, wait_for_status
 from tests.support.tiny_models import (

@@ -143,7 +143,7 @@ class Peer(Process):
 
     def _beat(self):
         if self.welcome:
-            self.send(msgspec.convert(self.heartbeat(), m.Heartbeat))  # earlier releases pass over the newer fields
+            self.send(msgspec.convert(self.heartbeat(), m.Heartbeat))
         else:
             self._greet()
         self.after(self.config.stream.heartbeat_s, self._beat)

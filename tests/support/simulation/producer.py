@@ -72,7 +72,7 @@ class Producer(Peer):
         return self.about(self.scenario.load_s)
 
     def _ask(self):
-        self.send(m.Ask(slots=self.slots, version=self.version, whole_groups=True))
+        self.send(m.Ask(slots=self.slots, version=self.version))
 
     def _want(self, weights=None):
         self.wanted = weights.version if weights else self.wanted

@@ -36,7 +36,6 @@ from gvm_stream.producers.engines.base import Completion, EngineLoad, Float32, I
 from gvm_stream.producers.engines.budget import step_tokens
 from gvm_stream.producers.engines.requests import QueuedEngine, Running, completion_of, without_tokens
 from gvm_stream.producers.engines.transformers.branches import Branch, split
-from gvm_stream.producers.engines.transformers.cohorts import FILL_TOKENS as FILL_TOKENS
 from gvm_stream.producers.engines.transformers.cohorts import CohortRunner
 from gvm_stream.producers.engines.transformers.draws import DrawCache, kept_along, sampling_key
 from gvm_stream.producers.engines.transformers.few_rows import block_linear_layers

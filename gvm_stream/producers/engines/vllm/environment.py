@@ -7,8 +7,7 @@ from importlib.metadata import version
 from importlib.util import find_spec
 
 from gvm_stream.dependencies.installed import install_advice
-from gvm_stream.dependencies.unmatched import allow_torchvision
-from gvm_stream.dependencies.unmatched import hide_unmatched as hide_unmatched
+from gvm_stream.dependencies.unmatched import allow_torchvision, hide_unmatched
 from gvm_stream.errors import ConfigError
 from gvm_stream.models.files import is_multimodal, text_settings
 
