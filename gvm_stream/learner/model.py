@@ -31,9 +31,7 @@ from gvm_stream.models.vision.hooks import hook_images
 from gvm_stream.wire.images import run_images
 
 
-def load_model(
-    path: str, dtype: str, device: str, *, gradient_checkpointing: bool = False, quantization: str = ""
-) -> PreTrainedModel:
+def load_model(path: str, dtype: str, device: str, *, quantization: str = "") -> PreTrainedModel:
     """Load a causal LM (a folder or hub name) with weights of `dtype` and without dropout. Raise ModelError if it
     cannot be loaded or lacks something that the learner needs. An adapter is added to the weights of its base model.
 
@@ -69,8 +67,6 @@ def load_model(
     for part in (text_model(model), model.get_output_embeddings()):
         for parameter in part.parameters():
             parameter.requires_grad_(not is_quantized(parameter))
-    if gradient_checkpointing:
-        checkpoint_layers(model)
     return model
 
 

@@ -46,7 +46,7 @@ OPTIONAL_KEYS = (
     *("sampling.top_p", "sampling.top_k", "sampling.min_p", "allocation.variance_target"),
     *("sampling.stop", "sampling.include_stop"),
 )
-"""Shared keys that a process names only if it uses them, since those of earlier releases do not know them."""
+"""Shared keys that a process names only if it uses them."""
 OF_TARGET = ("allocation.variance_target", "allocation.rollouts_per_prompt")
 """Keys that set the learner's estimator and the unit of its measurements under a variance target. Producers need not
 have them."""
@@ -66,7 +66,7 @@ def shared_config_of(config: Config) -> dict[str, str]:
         section, name = key.split(".")
         values[key] = str(built[section][name])
     for kind, names in (("judge", ("model", "rubric", "mode")), ("reward_model", ("paths", "label"))):
-        if (own := built["verifier"][kind])[names[0]]:  # processes of earlier releases do not have these keys
+        if (own := built["verifier"][kind])[names[0]]:
             values |= {f"verifier.{kind}.{name}": str(own[name]) for name in names}
     if config.sampling.truncates:
         values |= {f"sampling.{name}": str(built["sampling"][name]) for name in ("top_p", "top_k", "min_p")}

@@ -198,7 +198,8 @@ def test_checkpointed_layers_give_the_same_gradient_from_fewer_activations(famil
 
 
 def test_dropout_stays_off_in_checkpointed_layers(tmp_path: Path) -> None:
-    model = load_model(str(save_tiny_model(tmp_path, "gpt2")), "float32", "cpu", gradient_checkpointing=True)
+    model = load_model(str(save_tiny_model(tmp_path, "gpt2")), "float32", "cpu")
+    checkpoint_layers(model)
     assert model.config.resid_pdrop == 0.1
     first, second = (gradient_and_logprobs(model, make_rows(), 200)[0] for _ in range(2))
     assert torch.equal(first, second)
