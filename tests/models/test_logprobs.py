@@ -17,8 +17,8 @@ from gvm_stream.learner.model import checkpoint_layers, load_model
 from gvm_stream.models import logprobs as module
 from gvm_stream.models.forward import response_logprobs
 from gvm_stream.models.logprobs import token_grad_sq_norms, token_logprobs
-from gvm_stream.models.packing import pack
 from gvm_stream.sample import Sample
+from tests.support.packing import pack
 from tests.support.samples import sample, token_ids
 from tests.support.tiny_models import FAMILIES, VOCABULARY, random_prompts, save_tiny_model, tiny_model
 
@@ -198,7 +198,8 @@ def test_checkpointed_layers_give_the_same_gradient_from_fewer_activations(famil
 
 
 def test_dropout_stays_off_in_checkpointed_layers(tmp_path: Path) -> None:
-    model = load_model(str(save_tiny_model(tmp_path, "gpt2")), "float32", "cpu", gradient_checkpointing=True)
+    model = load_model(str(save_tiny_model(tmp_path, "gpt2")), "float32", "cpu")
+    checkpoint_layers(model)
     assert model.config.resid_pdrop == 0.1
     first, second = (gradient_and_logprobs(model, make_rows(), 200)[0] for _ in range(2))
     assert torch.equal(first, second)
