@@ -1,16 +1,16 @@
 """The program `gvm-stream`. Where only the allocator library is installed, it says what is missing."""
 
 import sys
-from importlib.metadata import version
 
 from gvm_stream.dependencies.installed import install_advice, missing, unsupported_system
+from gvm_stream.dependencies.own_version import own_version
 from gvm_stream.errors import INTERRUPTED
 from gvm_stream.processes.program import run_program
 
 
 def main() -> int:
     if sys.argv[1:] == ["--version"] and (unsupported_system() or missing()):
-        print(f"gvm-stream {version('gvm-stream')}")
+        print(f"gvm-stream {own_version()}")
         return 0
     if problem := unsupported_system():
         print(f"error: {problem}", file=sys.stderr)

@@ -14,7 +14,6 @@ import sys
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
-from importlib.metadata import version
 from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
 
@@ -33,6 +32,7 @@ from gvm_stream.commands.rollouts import add_command as add_rollouts_command
 from gvm_stream.commands.simulate.commands import add_command as add_simulate_command
 from gvm_stream.commands.verify.commands import add_commands as add_verify_commands
 from gvm_stream.commands.watch.commands import add_status_command, add_top_command
+from gvm_stream.dependencies.own_version import own_version
 from gvm_stream.dependencies.unmatched import hide_unmatched
 from gvm_stream.errors import ConfigError, GvmStreamError
 from gvm_stream.files import require_access
@@ -51,6 +51,12 @@ OVERRIDES = (
 class Parser(argparse.ArgumentParser):
     def error(self, message: str) -> NoReturn:
         raise ConfigError(f"{message}; see {self.prog} --help")
+
+
+class ShowVersion(argparse.Action):
+    def __call__(self, parser: argparse.ArgumentParser, *_: object, **__: object) -> NoReturn:
+        sys.stdout.write(f"{parser.prog} {own_version()}\n")
+        parser.exit()
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -113,7 +119,7 @@ def _parser() -> argparse.ArgumentParser:
         description="Reinforcement learning with verifiable rewards: an asynchronous stream with an online allocator.",
         epilog=OVERRIDES,
     )
-    parser.add_argument("--version", action="version", version=f"%(prog)s {version('gvm-stream')}")
+    parser.add_argument("--version", action=ShowVersion, nargs=0, help="show the version, with its commit, and exit")
     verbs = parser.add_subparsers(title="commands", required=True, metavar="COMMAND")
 
     for name, set_up, takes_keys, summary in (

@@ -11,6 +11,8 @@ from contextlib import suppress
 from importlib.metadata import PackageNotFoundError, distribution, packages_distributions, version
 from importlib.util import find_spec
 
+from gvm_stream.dependencies.own_version import own_version
+
 NAME = "gvm-stream"
 NEEDED = ("psutil", "safetensors", "torch", "transformers", "trio", "xxhash", "zmq")
 """Some of the packages of the extra `run`, enough to tell it from the allocator library alone."""
@@ -63,7 +65,7 @@ def versions(modules: Iterable[str]) -> str:
     packages, found = packages_distributions(), {}
     for name in (name for module in modules for name in packages.get(module, [module])):
         try:
-            found[name] = version(name)
+            found[name] = own_version() if name == NAME else version(name)
         except (PackageNotFoundError, ValueError):  # the standard library, or a file of the user
             continue
     return ", ".join(f"{name} {release}" for name, release in sorted(found.items()))

@@ -11,13 +11,13 @@ import sys
 import tomllib
 from collections.abc import Iterator
 from contextlib import closing
-from importlib.metadata import version
 from pathlib import Path
 
 import pytest
 
 from gvm_stream.cli import _parser
 from gvm_stream.commands.help import ROLES, STATUSES
+from gvm_stream.dependencies.own_version import own_version
 from tests.support import ROOT, forks
 from tests.support.command_line import PATIENCE_S, error_of, gvm
 from tests.support.doubles import mounted
@@ -56,7 +56,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
 
 
 def test_the_version_is_that_of_the_package() -> None:
-    assert gvm("--version").stdout == f"gvm-stream {version('gvm-stream')}\n"
+    assert gvm("--version").stdout == f"gvm-stream {own_version()}\n"
 
 
 @pytest.mark.parametrize("unbuffered", ["", "1"])

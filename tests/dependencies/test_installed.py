@@ -1,17 +1,18 @@
 import json
-from importlib.metadata import PathDistribution, version
+from importlib.metadata import PathDistribution
 
 import pytest
 
 from gvm_stream import __main__
 from gvm_stream.dependencies import installed
+from gvm_stream.dependencies.own_version import own_version
 
 
 def test_the_version_needs_no_extra(monkeypatch, capsys):
     monkeypatch.setattr(installed, "NEEDED", ("not_installed",))
     monkeypatch.setattr("sys.argv", ["gvm-stream", "--version"])
     assert __main__.main() == 0
-    assert capsys.readouterr().out == f"gvm-stream {version('gvm-stream')}\n"
+    assert capsys.readouterr().out == f"gvm-stream {own_version()}\n"
 
 
 @pytest.mark.parametrize(
