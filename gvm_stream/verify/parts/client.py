@@ -14,7 +14,6 @@ from gvm_stream.config.verifier import MODEL_KINDS, VerifierSection
 from gvm_stream.errors import ConfigError
 from gvm_stream.verify.frames import HEADER, content_length, frame
 from gvm_stream.verify.parts.messages import PartCall, PartResult, time_limit
-from gvm_stream.verify.parts.retry import GROWTH
 from gvm_stream.verify.processes import LOST, Template, WorkerProcess
 from gvm_stream.verify.stats import PoolStats
 from gvm_stream.verify.verdict import CRASHED, VerdictUnscorable
@@ -22,6 +21,8 @@ from gvm_stream.verify.verdict import CRASHED, VerdictUnscorable
 Ask = Callable[[PartCall], Awaitable[PartResult]]
 SILENCE_S = 240.0
 """Seconds beyond its time limit after which a call takes its process for stopped. It may wait for many others."""
+GROWTH = 0.1
+"""Increase of a lowered limit with each answered call."""
 OVERLOADED = ("verifier timeout", "timed out", "ConnectionReset", "status 429", "status 503")
 """Words of the reasons that too many calls at once may be the cause of."""
 

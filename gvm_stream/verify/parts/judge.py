@@ -140,7 +140,7 @@ class Judge:
         except TimeoutError:
             request.spent.calls += 1
             reason = f"no reply within verifier.judge.timeout_s = {settings.timeout_s:g}"
-            text = RequestFailure(reason, "error", timed_out=True)
+            text = RequestFailure(reason, "error")
         found = self._read(text, len(request.responses)) if isinstance(text, str) else text
         if isinstance(found, Judgement):
             failures = SCHEMA_FAILURES if request.schema_refused else self._schema_failures + 1

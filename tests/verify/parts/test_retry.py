@@ -21,7 +21,7 @@ async def results(request, calls):
 
 
 @pytest.mark.parametrize("headers", [{"retry-after": "1"}, {}])
-async def test_a_rate_limit_lowers_the_concurrency_and_loses_no_call(autojump_clock, headers):
+async def test_a_rate_limit_loses_no_call_and_little_time(autojump_clock, headers):
     sent = Counter()
 
     async def request(left_s):
@@ -31,7 +31,8 @@ async def test_a_rate_limit_lowers_the_concurrency_and_loses_no_call(autojump_cl
         return RequestFailure.of_reply(429, "", headers) if refused else "reply"
 
     assert await results(request, 256) == ["reply"] * 256
-    assert sent.total() < 600
+    assert sent.total() < 1500
+    assert trio.current_time() < 60  # the server needs 32 s
 
 
 async def test_all_calls_fail_soon_with_the_words_of_a_server_that_refuses_everything(autojump_clock):
@@ -39,8 +40,22 @@ async def test_all_calls_fail_soon_with_the_words_of_a_server_that_refuses_every
         await trio.sleep(0.01)
         return RequestFailure.of_reply(503, "back\n soon", {})
 
-    assert {one.reason for one in await results(request, 256)} == {"status 503: back soon"}
+    assert {one.reason for one in await results(request, 256)} == {"status 503: back soon in 5 attempts"}
     assert trio.current_time() < 30
+
+
+async def test_the_retry_after_of_one_call_pauses_all(autojump_clock):
+    policy, sent = RetryPolicy(retries=1, total_s=60, first_pause_s=0.5, concurrency=8), []
+
+    async def request(left_s):
+        sent.append(trio.current_time())
+        return "reply" if sent[1:] else RequestFailure.of_reply(429, "", {"retry-after": "20"})
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(policy.call, request)
+        await trio.sleep(1)
+        assert await policy.call(request) == "reply"
+    assert sent == [0, 20, 20]
 
 
 def test_pauses_double_up_to_a_limit_with_jitter():
