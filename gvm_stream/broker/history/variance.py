@@ -85,8 +85,10 @@ def pooled(
     found = replace(found, measured=max(ratio, 0.0), groups=sum(one.groups for one in measured))
     if np.count_nonzero(abs(sampling) + abs(uniform)) < MIN_MEASUREMENTS:
         return found
+    from scipy.special import stdtrit  # slow to import, and most commands never get here
+
     count = _effective_count(uniform)
-    quantile = 1.96 + 2.4 / max(count - 2, 1)  # Student's t within 2 %
+    quantile = float(stdtrit(max(count - 1, 2), 0.975))
     of_prompts = np.array([one.weight * one.between_prompts for one in measured])
     between, of_between = _ratio(of_prompts, uniform, *controls)
     excess, of_excess = _ratio(of_prompts - sampling, uniform, *controls)

@@ -27,13 +27,9 @@ class LearningCurve(NamedTuple):
 
     def monotone(self) -> list[float]:
         """Return the rising curve nearest to the accuracies, weighted by their samples (isotonic regression)."""
-        blocks: list[tuple[float, float, int]] = []
-        for value, weight in zip(self.accuracy, self.samples, strict=True):
-            blocks.append((value, weight, 1))
-            while len(blocks) > 1 and blocks[-2][0] > blocks[-1][0]:
-                (a, m, i), (b, n, j) = blocks[-2:]
-                blocks[-2:] = [((a * m + b * n) / (m + n), m + n, i + j)]
-        return [value for value, _, count in blocks for _ in range(count)]
+        from scipy.optimize import isotonic_regression
+
+        return [float(value) for value in isotonic_regression(self.accuracy, weights=self.samples).x]
 
     def cost_to(self, accuracy: float) -> float | None:
         """Return the cost at which the run reaches an accuracy: 0 if it began there, None if it never does."""

@@ -5,10 +5,7 @@ from __future__ import annotations
 import math
 import statistics
 from collections.abc import Sequence
-from functools import cache
 from typing import TypedDict
-
-import mpmath  # type: ignore[import-untyped]
 
 
 class MeanInterval(TypedDict):
@@ -53,11 +50,8 @@ def _difference(first: Sequence[float], second: Sequence[float]) -> MeanInterval
     return {"mean": mean, "half_width": t_quantile(freedom) * math.sqrt(a + b)}
 
 
-@cache
 def t_quantile(freedom: float) -> float:
     """Return the 97.5 % quantile of Student's t with one or more degrees of freedom, to three decimals."""
+    from scipy.special import stdtrit
 
-    def excess(t: float) -> float:
-        return float(mpmath.betainc(freedom / 2, 0.5, 0, freedom / (freedom + t * t), regularized=True)) - 0.05
-
-    return round(float(mpmath.findroot(excess, (1.9, 13), solver="bisect", tol=1e-7, verify=False)), 3)
+    return round(float(stdtrit(freedom, 0.975)), 3)
