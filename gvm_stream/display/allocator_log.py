@@ -37,12 +37,13 @@ class AllocatorLog:
             log.info("%s", line.strip())
 
     def ended(self, folder: Path) -> None:
-        from gvm_stream.display.report.page import render  # imports jinja2, which is needed only here
-
         page, report = folder / "report.html", None
         try:
-            write_atomically(page, render(report := load_report(folder), folder.name, folder).encode())
-        except (OSError, GvmStreamError) as error:
+            report = load_report(folder)
+            from gvm_stream.display.report.page import render  # matplotlib is slow to import, and checks its variables
+
+            write_atomically(page, render(report, folder.name, folder).encode())
+        except (OSError, ValueError, GvmStreamError) as error:
             log.warning("%s cannot be written: %s", page, error)
         if report and self._log_format == "json":
             log.info("%s", "\n".join(summary(report, folder)))

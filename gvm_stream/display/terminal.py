@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
+import humanize
 from rich.console import Console
 from rich.table import Table
 from rich.text import Text
@@ -90,33 +91,18 @@ def with_margin(
 
 def count(value: float) -> str:
     """Return a number as text, for example 12,345 or 1.23 M."""
-    for unit, scale in (("T", 1e12), ("G", 1e9), ("M", 1e6)):
-        if value >= max(1e6, 0.9995 * scale):
-            return f"{value / scale:.3g} {unit}"
-    return f"{value:,.0f}"
+    return humanize.metric(value) if value >= 1e6 else f"{value:,.0f}"
 
 
 def size(value: float) -> str:
     """Return a number of bytes as text with a binary unit."""
-    for unit in ("B", "KiB", "MiB", "GiB"):
-        if value < 999.5:
-            return f"{value:.3g} {unit}"
-        value /= 1024
-    return f"{value:.3g} TiB"
+    return humanize.naturalsize(value, binary=True)
 
 
 def duration(seconds: float) -> str:
-    """Return a time as text in its two largest units, or in seconds if it is short."""
-    if seconds < 9.95:
-        return f"{seconds:.1f} s"
-    minutes, s = divmod(round(seconds), 60)
-    hours, m = divmod(minutes, 60)
-    days, h = divmod(hours, 24)
-    if days:
-        return f"{days} d {h:02} h"
-    if hours:
-        return f"{h} h {m:02} min"
-    return f"{m} min {s:02} s" if minutes else f"{s} s"
+    """Return a time in words, for a sentence. Tables have the `clock`."""
+    unit = "seconds" if seconds < 600 else "minutes"
+    return humanize.precisedelta(seconds, unit, format="%.1f" if seconds < 10 else "%.0f")
 
 
 def interval(bounds: tuple[float, float]) -> str:
@@ -348,9 +334,9 @@ def processes(peers: Sequence[PeerStatus]) -> Table:
             Text(version, "yellow" if behind else ""),
             f"{peer.in_flight:,}" if rollout_ids else UNKNOWN,
             f"{peer.credits:,}" if rollout_ids else UNKNOWN,
-            duration(peer.oldest_s) if peer.in_flight else UNKNOWN,
-            duration(peer.silent_s) if peer.connected else Text("cut off", "red"),
-            duration(peer.joined_s),
+            clock(peer.oldest_s) if peer.in_flight else UNKNOWN,
+            clock(peer.silent_s) if peer.connected else Text("cut off", "red"),
+            clock(peer.joined_s),
         )
     return table
 
@@ -365,7 +351,7 @@ def waits(status: Status, limit: int | None = None, *, wrap: bool = True) -> Tab
     found = sorted(status.waits, key=lambda wait: (wait.who != "run", -wait.seconds))
     shown = found if limit is None or len(found) <= limit else found[: max(0, limit - 1)]
     for wait in shown:
-        table.add_row(one_line(wait.who), duration(wait.seconds), wait.what if wrap else one_line(wait.what))
+        table.add_row(one_line(wait.who), clock(wait.seconds), wait.what if wrap else one_line(wait.what))
     if len(shown) < len(found):
         table.add_row("...", "", f"and {len(found) - len(shown)} more")
     return table

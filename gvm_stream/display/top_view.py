@@ -166,7 +166,7 @@ def title(status: Status, width: int) -> tuple[RenderableType, RenderableType]:
     name = Table.grid(padding=(0, 2))
     name.add_row(
         terminal.one_line(f"run {status.run}", "bold"),
-        terminal.one_line(f"{status.phase}, {terminal.duration(status.seconds)}"),
+        terminal.one_line(f"{status.phase}, {terminal.clock(status.seconds)}"),
     )
     progress = Table.grid(padding=(0, 2))
     left = terminal.left(status)

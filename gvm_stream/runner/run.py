@@ -209,12 +209,12 @@ def supervise(
         begun = config.stream.spool and (folder / SPOOL).parent.exists() and not refused
         raise error(f"{problem}; {recovery_advice(config, folder, wording)}" if begun else problem)
     report = json.loads(report_path.read_text())
-    from gvm_stream.display.report.page import render  # imports jinja2, which is needed only here
-
     try:
+        from gvm_stream.display.report.page import render  # matplotlib is slow to import, and checks its variables
+
         write_atomically(folder / "report.html", render(report, folder.name).encode())
-    except OSError as error:
-        progress.note(f"{folder / 'report.html'} cannot be written: {error.strerror}")
+    except (OSError, ValueError) as error:
+        progress.note(f"{folder / 'report.html'} cannot be written: {getattr(error, 'strerror', error)}")
     progress.summary(report, folder, wording.resume(folder) if config.stream.spool else "")
     return 0 if report["outcome"] == "finished" else 130
 

@@ -59,7 +59,7 @@ def test_a_notebook_trains_is_interrupted_and_continues_to_its_budget(tmp_path, 
 
     try:
         assert execute(f"ADDRESS = {free_address()!r}{SETUP}")["status"] == "ok"
-        stopped = execute("go(max_seconds=250)", interrupt_at=" s left")
+        stopped = execute("go(max_seconds=250)", interrupt_at="a batch takes")
         assert stopped.get("ename") == "KeyboardInterrupt", (stopped, printed)
         assert "resume=True" in stopped["evalue"]
         first = json.loads((tmp_path / "run" / "report.json").read_text())

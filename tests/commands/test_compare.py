@@ -304,7 +304,7 @@ def test_the_terminal_has_the_curves_as_far_as_each_arm_got(tmp_path: Path, prin
         ["0.300", "0.400", "0.500", "0.600", "0.700", "0.800"],
         ["0.400", "0.600", "0.800", "-", "-", "-"],
     ]
-    assert "30 s" in text.partition("Accuracy over time\n")[2].splitlines()[0]
+    assert "0:30" in text.partition("Accuracy over time\n")[2].splitlines()[0]
 
 
 def test_the_page_opens_offline_with_curves_tables_and_names_as_text(tmp_path: Path, printed: Compare) -> None:
@@ -314,9 +314,9 @@ def test_the_page_opens_offline_with_curves_tables_and_names_as_text(tmp_path: P
     assert printed(*runs, short, "--html", path).endswith(f"written: {path}\n")
     page = path.read_text()
     assert "\x1b" not in page
-    assert "<title>tokens generated for training 950: 2: b-* 0.39" in page
-    assert "<title>seconds 30: 2: b-* 0.8 ± 0</title>" in page
-    assert "<title>k, samples of a prompt 4: 3: c 0.4</title>" in page
+    assert "<td>2: b-*</td><td>950</td><td>0.39" in page
+    assert "<td>2: b-*</td><td>30</td><td>0.8 ± 0</td>" in page
+    assert re.search("<tr><td>4</td>.*<td>0.4</td></tr>", page)
     text = check_looks(path, tmp_path / "profile")
     for words in (f"1: {ESCAPED}-*", "2.00 (2.00 to 2.00)", "not reached", "model.path", "Arm 3 has one seed"):
         assert words in text

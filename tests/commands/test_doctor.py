@@ -232,7 +232,7 @@ def test_shared_memory_that_is_nearly_full_fails(tmp_path: Path) -> None:
         (tmp_path / "left behind").write_bytes(bytes(100 << 20))
         finding = machine.shared_memory(tmp_path)
         assert finding.result == "fail"
-        assert "28 MiB free of 128 MiB" in finding.found
+        assert "28.0 MiB free of 128.0 MiB" in finding.found
 
 
 def test_a_kernel_that_cannot_confine_matters_to_those_who_verify_programs(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -195,7 +195,14 @@ def test_a_broken_account_and_faults_are_reported() -> None:
 
 @pytest.mark.parametrize(
     ("seconds", "text"),
-    [(0.0, "0.0 s"), (9.96, "10 s"), (59.4, "59 s"), (61, "1 min 01 s"), (3_660, "1 h 01 min"), (90_000, "1 d 01 h")],
+    [
+        (0.3, "0.3 seconds"),
+        (9.96, "10 seconds"),
+        (59.4, "59 seconds"),
+        (61, "1 minute and 1 second"),
+        (3_670, "1 hour and 1 minute"),
+        (90_000, "1 day and 1 hour"),
+    ],
 )
 def test_durations_are_in_units_that_people_read(seconds: float, text: str) -> None:
     assert terminal.duration(seconds) == text

@@ -92,10 +92,10 @@ def test_long_names_are_cut_and_large_numbers_are_not(size: tuple[int, int]) -> 
     lines = drawn(view_of(large_run(0), large_run(1)), *size)
     assert len(lines) == size[1]
     assert max(map(len, lines)) <= size[0]
-    shown = ["training, 10 d 10 h", "tokens/s", "1.23 M, 1,234 rollouts/s", "noise/signal", "12345 (-12)", "10,240"]
-    shown += ["1 h 06 min", "999,999", "12,345 expired, 123 reported twice, 1,234 refused"]
+    shown = ["training, 250:00:01", "tokens/s", "1.23 M, 1,234 rollouts/s", "noise/signal", "12345 (-12)", "10,240"]
+    shown += ["1:06:40", "999,999", "12,345 expired, 123 reported twice, 1,234 refused"]
     if size[0] == 120:
-        shown += ["12,261 tokens, 12% truncated", "grad norm 0.000123", "0.996 GiB, 1,234 turns not on disk yet"]
+        shown += ["12,261 tokens, 12% truncated", "grad norm 0.000123", "1020.0 MiB, 1,234 turns not on disk yet"]
     assert [words for words in shown if words not in "\n".join(lines)] == []
 
 
@@ -108,8 +108,8 @@ def test_a_line_leaves_out_what_matters_least_until_it_fits() -> None:
 
 
 def test_numbers_just_below_a_unit_have_no_exponent() -> None:
-    assert [terminal.count(999_999), terminal.count(999_999_999)] == ["999,999", "1 G"]
-    assert [terminal.size(1020), terminal.size(1500 << 30)] == ["0.996 KiB", "1.46 TiB"]
+    assert [terminal.count(999_999), terminal.count(999_999_999)] == ["999,999", "1.00 G"]
+    assert [terminal.size(1020), terminal.size(1500 << 30)] == ["1020 Bytes", "1.5 TiB"]
 
 
 @pytest.mark.parametrize("size", SIZES)
@@ -121,7 +121,7 @@ def test_all_that_matters_is_on_the_smallest_screen_too(size: tuple[int, int]) -
     for word in (
         "run arithmetic  training", "batch 34 of 120", "9,000, 40.0 rollouts/s", "0.83, most 1 of 1", "12 of 32 groups",
         "0.005", "11.6", "1.32 (95 %: 1.1 to 1.58)", "5.7e-05 per token", "0.465 after batch 30", "▁▅▆█", "trained",
-        "producer p1", "rollouts of batch 35: 256 are running", "12 MiB", "conserved",
+        "producer p1", "rollouts of batch 35: 256 are running", "12.0 MiB", "conserved",
     ):  # fmt: skip
         assert word in text
 
@@ -155,7 +155,7 @@ def test_an_old_answer_is_called_old_and_a_new_one_clears_that() -> None:
     assert not view.connection_error(NOW + LATE_S / 2)
     view.problem = "silent"
     late = "\n".join(drawn(view, now=NOW + 75))
-    assert re.search(r"no answer since \d\d:\d\d:\d\d, 1 min 15 s ago: silent", late)
+    assert re.search(r"no answer since \d\d:\d\d:\d\d, 1 minute and 15 seconds ago: silent", late)
     assert "run arithmetic" in late
     view.saw(status(), NOW + 80)
     assert not view.connection_error(NOW + 81)

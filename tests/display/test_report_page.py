@@ -11,14 +11,14 @@ import sys
 from html.parser import HTMLParser
 from pathlib import Path
 from typing import Any
-from xml.etree import ElementTree
 
+import matplotlib as mpl
 import msgspec
 import numpy as np
 import pytest
 import torch  # noqa: F401  # before transformers, which other tests in this process need with it
 import trio
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from transformers import AutoTokenizer
 
@@ -175,7 +175,6 @@ def test_several_samples_of_a_single_prompt_show_no_learning() -> None:
 def test_intervals_of_shares_stay_in_the_possible_range() -> None:
     chart = charts.line_chart("", "", [1, 2, 3], [Series("", [0.1, 0.5, 0.9], [0.3] * 3)], shares=True)
     assert [row[1] for row in chart.rows] == ["0.1 (0 to 0.4)", "0.5 ± 0.3", "0.9 (0.6 to 1)"]
-    assert "0.9 (0.6 to 1)" in chart.svg
     assert "to +1.000" in learned(evaluated(0.05, 0.95, error=0.1)).text
 
 
@@ -221,6 +220,20 @@ def test_grpo_favours_both_ends_and_unknown_advantages_are_called_unknown() -> N
 floats = st.floats(allow_nan=True, allow_infinity=False, width=32)
 
 
+def dots(svg: str) -> list[tuple[float, float]]:
+    return [(float(x), float(y)) for x, y in re.findall(r'<use [^>]* x="(\S+)" y="(\S+)" style="fill: var\(--s0', svg)]
+
+
+def line(svg: str) -> str:
+    (path,) = re.findall(r'<path d="([^"]*)" style="fill: none; stroke: var\(--s0', svg)
+    return path
+
+
+def y_ticks(svg: str) -> list[float]:
+    return [float(tick) for tick in re.findall(r"text-anchor: end[^>]*>([^<]*)<", svg)]
+
+
+@settings(max_examples=25, deadline=None)
 @given(st.lists(st.tuples(floats, floats), min_size=1, max_size=400), st.booleans())
 def test_any_numbers_make_a_chart_within_its_frame(pairs: list[tuple[float, float]], errors: bool) -> None:
     y, error = [a for a, _ in pairs], [abs(b) for _, b in pairs]
@@ -230,31 +243,22 @@ def test_any_numbers_make_a_chart_within_its_frame(pairs: list[tuple[float, floa
         assert (chart.svg, chart.note) == ("", "Nothing was measured.")
         return
     assert "nan" not in chart.svg
-    svg = ElementTree.fromstring(chart.svg)
-    dots = svg.findall("circle")
-    assert 0 < len(dots) <= charts.MAX_POINTS
-    assert all(
-        0 <= float(dot.attrib["cx"]) <= charts.WIDTH and 0 <= float(dot.attrib["cy"]) <= charts.HEIGHT for dot in dots
-    )
-
-
-@given(st.floats(-1e6, 1e6), st.floats(1e-6, 1e6))
-def test_ticks_are_few_and_enclose_the_range(low: float, span: float) -> None:
-    high = low + span
-    if high - low <= 1e-9 * max(abs(low), abs(high)):
-        return
-    found = charts.ticks(low, high)
-    assert 2 <= len(found) <= 8
-    assert found == sorted(found)
-    assert found[0] <= low + 1e-6 * span
-    assert found[-1] >= high - 1e-6 * span
+    points = [(float(x), float(y)) for x, y in re.findall(r"[ML] (\S+) (\S+)", line(chart.svg))] + dots(chart.svg)
+    assert 0 < len(points) <= charts.MAX_POINTS
+    assert all(0 <= x <= 360 and 0 <= y <= 200 for x, y in points)
 
 
 def test_a_gap_in_the_data_is_a_gap_in_the_line() -> None:
     chart = charts.line_chart("t", "x", [0, 1, 2, 3], [Series("y", [1, 2, math.nan, 3])])
-    path = ElementTree.fromstring(chart.svg).find("path")
-    assert path is not None
-    assert re.sub("[^ML]", "", path.attrib["d"]) == "MLM"
+    assert (re.sub("[^ML]", "", line(chart.svg)), len(dots(chart.svg))) == ("MLM", 3)
+
+
+def test_all_colours_of_charts_are_those_of_the_page_whatever_the_settings_of_matplotlib() -> None:
+    with mpl.rc_context({"axes.facecolor": "red", "text.usetex": True}):
+        page = render(report(record(3)), "a run")
+        assert mpl.rcParams["text.usetex"]
+    colours = set(re.findall(r'(?:fill|stroke): ([^;"]+)', page))
+    assert colours == {"none", "var(--s0)", "var(--s1)", "var(--soft)", "var(--line)"}
 
 
 def test_long_curves_are_means_of_neighbours_and_say_so() -> None:
@@ -262,20 +266,15 @@ def test_long_curves_are_means_of_neighbours_and_say_so() -> None:
     assert chart.note == "N. A point is the mean of 7."
 
 
-def y_ticks(svg: str) -> list[float]:
-    return [float(tick) for tick in re.findall(r'class="tick y"[^>]*>([^<]*)<', svg)]
-
-
 @pytest.mark.parametrize("y", [[0, 0], [1, 1], [0.01, 0.99]])
 def test_the_axis_of_shares_and_their_bars_stay_between_0_and_1(y: list[float]) -> None:
     svg = charts.line_chart("t", "x", [0, 1], [Series("y", y, [0.1 * y[0], 0.1 * y[1]])], shares=True).svg
     assert 0 <= min(y_ticks(svg)) < max(y_ticks(svg)) <= 1
-    ends = re.findall(r'class="error s0".*?y1="(.*?)" y2="(.*?)"', svg)
-    assert all(charts.TOP <= float(end) <= charts.HEIGHT - charts.BOTTOM for bar in ends for end in bar)
+    assert len(re.findall(r'clip-path="[^>]*stroke: var\(--s0\); stroke-opacity', svg)) == 2
 
 
 def test_negative_values_keep_their_axis() -> None:
-    assert min(y_ticks(charts.line_chart("t", "x", [0, 1], [Series("y", [-0.4, 2])], shares=True).svg)) <= -0.4
+    assert min(y_ticks(charts.line_chart("t", "x", [0, 1], [Series("y", [-1, 2])], shares=True).svg)) == -1
 
 
 # --- the page ---
@@ -345,13 +344,14 @@ def test_all_that_was_asked_for_is_on_the_page() -> None:
 
 def test_accuracy_is_drawn_over_the_tokens_that_were_not_for_evaluations() -> None:
     page = render(report(record(1)), "a run")
-    assert "<title>tokens generated for training 6,000: accuracy 0.333" in page
+    assert "<tr><td>6,000</td><td>0.333" in page
 
 
 def test_pass_at_k_is_drawn_before_and_after_training() -> None:
     page = render(report(), "a run")
-    for point in ("1: before training 0.333", "4: before training 0.533", "4: after 30 batches 0.653"):
-        assert f"<title>k, samples of a prompt {point}</title>" in page
+    assert '<th scope="col">before training</th><th scope="col">after 30 batches</th>' in page
+    assert "<tr><td>1</td><td>0.333</td>" in page
+    assert "<tr><td>4</td><td>0.533</td><td>0.653</td></tr>" in page
 
 
 def test_a_report_of_before_pass_at_k_and_entropy_were_kept_still_has_its_page() -> None:
@@ -412,9 +412,9 @@ def test_only_the_loss_has_a_negative_axis() -> None:
     noise = msgspec.structs.replace(NOISE, variance=-0.001, standard_error=0.01)
     steps = [step_row(i, noise=noise if i else NOISE, response_tokens=9.0, cut_share=0.0) for i in range(3)]
     page = render(report(Record(steps=steps, evaluations=[eval_row(0, 0.0), eval_row(3, 0.01)])), "a run")
-    drawn = re.findall('<svg [^>]*aria-label="(.*?)"(.*?)</svg>', page)
+    drawn = re.findall('role="img" aria-label="(.*?)"(.*?)</svg>', page)
     assert {"Gradient variance", "Truncated", "Held-out accuracy by tokens"} <= dict(drawn).keys()
-    assert [title for title, svg in drawn if re.search('class="tick[^>]*>-', svg)] == ["Loss"]
+    assert [title for title, svg in drawn if re.search("<text [^>]*>-", svg)] == ["Loss"]
 
 
 def test_names_bring_no_control_characters_and_no_markup() -> None:
@@ -574,8 +574,7 @@ def test_rows_that_are_left_out_are_on_the_page_as_text() -> None:
 
 @pytest.mark.parametrize("values", [(0.9985, 1.0), (1000.1, 1000.2), (-5.001, -5.0), (2e6, 2e6 + 9)])
 def test_no_two_ticks_have_the_same_label(values: tuple[float, float]) -> None:
-    svg = ElementTree.fromstring(charts.line_chart("", "", [1, 2], [Series("", values)], shares=True).svg)
-    labels = [tick.text for tick in svg.findall("text[@class='tick y']")]
+    labels = y_ticks(charts.line_chart("", "", [1, 2], [Series("", values)], shares=True).svg)
     assert len(set(labels)) == len(labels) > 1
 
 

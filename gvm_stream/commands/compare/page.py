@@ -11,12 +11,12 @@ from gvm_stream.commands.compare.intervals import MeanInterval
 from gvm_stream.commands.compare.runs import Cost
 from gvm_stream.display.report.charts import Chart, Series, curves_chart, line_chart, unmeasured
 from gvm_stream.display.report.template import fill
-from gvm_stream.display.terminal import count, duration, share
+from gvm_stream.display.terminal import clock, count, share
 
 
 def render(comparison: RunComparison) -> str:
     runs = [
-        [label, run.name, str(run.seed), run.outcome, count(run.tokens[-1]), duration(run.seconds[-1]),
+        [label, run.name, str(run.seed), run.outcome, count(run.tokens[-1]), clock(run.seconds[-1]),
          share(run.accuracy[-1])]
         for label, arm in zip(tables.labels(comparison), comparison.arms, strict=True)
         for run in arm.runs

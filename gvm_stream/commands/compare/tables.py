@@ -11,7 +11,7 @@ from gvm_stream.commands.compare.comparison import ArmResult, CostToTarget, RunC
 from gvm_stream.commands.compare.intervals import MeanInterval, RatioInterval
 from gvm_stream.commands.compare.runs import Cost
 from gvm_stream.display.report.conclusions import Conclusion
-from gvm_stream.display.terminal import SHARES, UNBOUNDED, UNKNOWN, count, duration, share, with_margin
+from gvm_stream.display.terminal import SHARES, UNBOUNDED, UNKNOWN, clock, count, share, with_margin
 
 MAX_CHARACTERS = 200
 """Length of a key's value above which its middle is left out."""
@@ -68,7 +68,7 @@ def results(comparison: RunComparison) -> list[TextTable]:
         f"To a held-out {comparison.measure} of {comparison.target_accuracy:.3g}",
         ["arm", "tokens", "times fewer", "time", "times faster"],
         [
-            [label, *_cost(arm, arm.tokens_to_target, count), *_cost(arm, arm.seconds_to_target, duration)]
+            [label, *_cost(arm, arm.tokens_to_target, count), *_cost(arm, arm.seconds_to_target, clock)]
             for label, arm in arms
         ],
     )
@@ -89,7 +89,7 @@ def _changes(comparison: RunComparison) -> list[TextTable]:
 
 def curve(comparison: RunComparison, cost: Cost) -> TextTable:
     """Return the mean accuracies at equal distances, up to the end of the longest arm."""
-    over, text = ("tokens", count) if cost == "tokens" else ("time", duration)
+    over, text = ("tokens", count) if cost == "tokens" else ("time", clock)
     end = max(max(arm.evaluated_at(cost)) for arm in comparison.arms)
     points = [end * ((i + 1) / CURVE_POINTS) for i in range(CURVE_POINTS)]
     rows = [

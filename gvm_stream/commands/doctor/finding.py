@@ -14,8 +14,3 @@ class Finding(msgspec.Struct, frozen=True):
     found: str
     advice: str = ""
     """Suggested remedy."""
-
-
-def gib(size: float) -> str:
-    """Return a number of bytes as text, in GiB or MiB."""
-    return f"{size / 2**30:.3g} GiB" if size >= 2**30 else f"{size / 2**20:.3g} MiB"

@@ -16,8 +16,9 @@ from pathlib import Path
 
 from packaging.requirements import Requirement
 
-from gvm_stream.commands.doctor.finding import Finding, gib
+from gvm_stream.commands.doctor.finding import Finding
 from gvm_stream.dependencies.installed import install_advice
+from gvm_stream.display.terminal import size
 from gvm_stream.errors import ConfigError
 from gvm_stream.gpu_info import check_driver
 from gvm_stream.processes.system import usable_cpus
@@ -92,7 +93,7 @@ def gpus(devices: Collection[str]) -> Finding:
         return Finding("fail" if cuda else "warn", str(error), "update NVIDIA's driver")
     memory = [torch.cuda.mem_get_info(index) for index in range(count)]
     found = "; ".join(
-        f"{torch.cuda.get_device_name(index)}, {gib(free)} free of {gib(total)}"
+        f"{torch.cuda.get_device_name(index)}, {size(free)} free of {size(total)}"
         for index, (free, total) in enumerate(memory)
     )
     if devices and not cuda:
@@ -116,7 +117,7 @@ def shared_memory(folder: Path = Path("/dev/shm")) -> Finding:
     if not folder.is_dir():
         return Finding("warn", f"there is no {folder}", "NCCL and vLLM keep buffers between processes there")
     disk = shutil.disk_usage(folder)
-    found = f"{folder}: {gib(disk.free)} free of {gib(disk.total)}"
+    found = f"{folder}: {size(disk.free)} free of {size(disk.total)}"
     if disk.free >= SHARED_MEMORY:
         return Finding("ok", found)
     advice = "remove what is left in it, or make it larger (docker: --shm-size; Kubernetes: an emptyDir in memory)"
@@ -172,7 +173,7 @@ def run_folder(folder: Path, needed: float) -> Finding:
     free = shutil.disk_usage(existing).free
     median, slowest = statistics.median(syncs), max(syncs)
     found = (
-        f"{gib(free)} free, about {gib(needed)} needed; a sync takes {1e3 * median:.1f} ms, "
+        f"{size(free)} free, about {size(needed)} needed; a sync takes {1e3 * median:.1f} ms, "
         f"{1e3 * slowest:.1f} ms at most"
     )
     if free < needed:

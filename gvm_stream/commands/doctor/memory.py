@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import Literal
 
-from gvm_stream.commands.doctor.finding import Finding, gib
+from gvm_stream.commands.doctor.finding import Finding
 from gvm_stream.config import Config
+from gvm_stream.display.terminal import size
 from gvm_stream.errors import ConfigError, ModelError
 from gvm_stream.processes.system import available_memory, total_memory
 from gvm_stream.runner.gpus.placement import described, names_of, place, shortage, visible_gpus
@@ -39,7 +40,7 @@ def memory(config: Config) -> Finding:
     too_small: Literal["fail", "warn"] = "fail" if is_loopback(host) else "warn"
     if not config.learner.device.startswith("cuda"):
         free = available_memory()
-        found = f"{need}; {gib(free)} of memory are available"
+        found = f"{need}; {size(free)} of memory are available"
         ranks = config.learner.ranks or 1
         fits = ranks * learner_memory(config, shape, ranks).total <= free
         return Finding("ok", found) if fits else Finding(too_small, found, "a smaller model, or more memory")
@@ -53,12 +54,12 @@ def memory(config: Config) -> Finding:
         return Finding(too_small, found, str(error))
     if (ranks := len(placements["learner"].gpus)) > 1:
         each = learner_memory(config, shape, ranks).total
-        found += f"; divided among {ranks} of them, the learner needs {gib(each)} on each"
+        found += f"; divided among {ranks} of them, the learner needs {size(each)} on each"
     copies = copy_bytes(config, shape.parameters, trained_parameters(config, shape))
     found += (
-        f"; of {gib(total_memory())} of main memory, the processes need "
-        f"{gib(main_memory_bytes(config, shape, ranks, len(placements) - 1))}, and {gib(copies)} more to save without "
-        "a pause"
+        f"; of {size(total_memory())} of main memory, the processes need "
+        f"{size(main_memory_bytes(config, shape, ranks, len(placements) - 1))}, and {size(copies)} more to save "
+        "without a pause"
     )
     problem = shortage(config, gpus)
     return Finding("warn" if problem else "ok", "; ".join([found, *described(placements)]), problem)
@@ -70,8 +71,8 @@ def needs(config: Config, shape: Shape) -> str:
     cache = cache_bytes(config, shape, cache_rows(config) * longest)
     encoder = encoder_of(config, shape)
     return (
-        f"the learner needs {gib(training.total)} ({gib(training.state)} for weights, gradients and AdamW, "
-        f"{gib(training.activations)} for activations, {gib(training.logits)} for logits), an engine "
-        f"{gib(engine_bytes(config, shape))} and up to {gib(cache)} of key-value cache"
+        f"the learner needs {size(training.total)} ({size(training.state)} for weights, gradients and AdamW, "
+        f"{size(training.activations)} for activations, {size(training.logits)} for logits), an engine "
+        f"{size(engine_bytes(config, shape))} and up to {size(cache)} of key-value cache"
         + (f", both with a vision encoder of {encoder.parameters / 1e6:,.3g} M parameters" if encoder else "")
     )

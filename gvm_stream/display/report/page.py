@@ -26,7 +26,7 @@ from gvm_stream.display.report.objective import POINTS, implied
 from gvm_stream.display.report.sampling import sampling_charts, stop_rows, target_charts, target_verdicts
 from gvm_stream.display.report.template import fill
 from gvm_stream.display.report.thumbnails import thumbnail
-from gvm_stream.display.terminal import SELECTED_REWARD, count, duration, share
+from gvm_stream.display.terminal import SELECTED_REWARD, clock, count, share
 from gvm_stream.errors import DataError, GvmStreamError
 from gvm_stream.heldout_scores import Measure, estimate, heldout_curve, measure_of, valid_evaluations
 from gvm_stream.reward_signal import MAX_PARTS
@@ -110,7 +110,7 @@ def _tiles(report: RunReport) -> list[tuple[str, str, str]]:
             * (report["outcome"] != "finished" and report["steps_planned"] != UNLIMITED_STEPS),
         ),
         ("tokens", count(report["tokens"]["generated"]), f"{count(report['rollouts'])} rollouts"),
-        ("time", duration(report["seconds"]), f"{count(per_second)} tokens/s" if per_second else ""),
+        ("time", clock(report["seconds"]), f"{count(per_second)} tokens/s" if per_second else ""),
         *([("judge calls", count(judge["calls"]), f"{count(judge['tokens'])} tokens")] if judge.get("calls") else []),
     ]
 
@@ -334,10 +334,9 @@ def _difficulty(report: RunReport) -> Chart:
     return charts.bar_chart(
         "Group size by difficulty",
         "acceptance rate expected before sampling",
-        "rollouts per group",
         [bin_of(row) for row in report["allocation"].get("by_acceptance", [])],
         ["groups", "rollouts per group", "tokens per group", "accepted"],
-        "Uniform control groups are left out.",
+        "Rollouts per group. Uniform control groups are left out.",
     )
 
 

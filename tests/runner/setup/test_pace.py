@@ -102,7 +102,8 @@ def test_the_size_that_is_found_without_torch_is_that_of_the_model():
 def test_a_batch_of_ten_minutes_gets_a_measured_time_and_few_lines():
     assert terminal.measured_pace(status(pace_s=0.0)) == ""
     assert (
-        terminal.measured_pace(status(pace_s=600.0)) == "Measured: a batch takes 10 min 00 s; about 14 h 20 min left."
+        terminal.measured_pace(status(pace_s=600.0))
+        == "Measured: a batch takes 10 minutes; about 14 hours and 20 minutes left."
     )
     lines, rates = terminal.ProgressLines(), terminal.Rates()
     assert sum(bool(lines.next(status(pace_s=600.0, seconds=s, rollouts=s), rates)) for s in range(0, 600, 5)) == 4
