@@ -39,6 +39,8 @@ class Chart:
     header: Sequence[str] = ()
     rows: Sequence[Sequence[str]] = ()
     """The same values as a table."""
+    description: str = ""
+    """What the picture shows, for screen readers."""
 
 
 def floats(values: Iterable[float | None]) -> list[float]:
@@ -77,6 +79,7 @@ def line_chart(
         [s.label for s in series] if len(series) > 1 else (),
         [x_label, *(s.label for s in series)],
         [[text(x[i]), *(_with_error(s, i, shares=shares) for s in series)] for i in _rows(x)],
+        f"{', '.join(s.label for s in series)} over {x_label}",
     )
 
 
