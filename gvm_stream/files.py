@@ -1,15 +1,27 @@
-"""Reading of files up to a size, and writing of files that are either complete or not there at all."""
+"""Reading of files up to a size, their encoding, and writing of files that are either complete or not there at all."""
 
 from __future__ import annotations
 
+import io
+import json
+import logging
 import os
+import re
 from contextlib import suppress
+from functools import cache
 from itertools import chain, count
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 from gvm_stream.errors import ConfigError, StreamError
 
+log = logging.getLogger(__name__)
+
+READING = "reading "
+"""Beginning of the lines that tell the user how a file is read, and how far."""
+BLOCK_BYTES, MAX_BLOCKS = 1 << 16, 1 << 12
+MAX_NOISE = 1.0
+"""Limit of charset_normalizer. Its default refuses French or arithmetic; Greek, Russian or Chinese exceeds this."""
 INPUTS = "inputs"
 """Folder in a run directory with what `gvm_stream.train` was given. It is there before the run."""
 
@@ -28,6 +40,47 @@ def read_limited(path: Path, max_bytes: int, what: str) -> bytes:
     except OSError as error:
         raise ConfigError(f"{what} {path} cannot be read: {error.strerror}") from error
     raise ConfigError(f"{what} {path} is larger than {max_bytes / 2**20:g} MiB, the most that is read")
+
+
+def decode_text(content: bytes, where: str) -> str:
+    """Return the text of the file `where`, without a byte order mark. Raise ConfigError unless it has one of the
+    encodings of `text_encoding`."""
+    try:
+        return content.decode(text_encoding(io.BytesIO(content), where))
+    except UnicodeDecodeError as error:
+        line = content.count(b"\n", 0, error.start) + 1
+        raise ConfigError(f"{where} is not encoded as UTF-8 in line {line}; save it as UTF-8") from None
+
+
+def text_encoding(file: IO[bytes], where: str) -> str:
+    """Read a file up to its first text beyond ASCII, and return its encoding: UTF-8, UTF-16, UTF-32 or, with a warning,
+    Windows-1252. Any other file counts as UTF-8, and fails to decode: among all code pages, charset_normalizer picks a
+    wrong one for half of the short files."""
+    sample = file.read(BLOCK_BYTES)
+    if (marked := json.detect_encoding(sample)) != "utf-8":
+        return marked
+    for _ in range(MAX_BLOCKS):
+        if not (sample and sample.isascii()):
+            break
+        sample = file.read(BLOCK_BYTES)
+    sample += file.read(BLOCK_BYTES)
+    valid = sample.decode(errors="ignore")
+    if len(sample.decode(errors="replace")) - len(valid) <= len(valid) - len(valid.encode("ascii", "ignore")):
+        return "utf-8"  # with more valid characters than faults, it is at worst damaged
+    from charset_normalizer import from_bytes
+
+    found = from_bytes(sample, cp_isolation=["cp1252"], threshold=MAX_NOISE, preemptive_behaviour=False).best()
+    if found is None:
+        return "utf-8"
+    _warn_of_code_page(where, re.findall(r"\w{0,20}[^\0-\x7f]\w{0,20}", str(found))[0])
+    return found.encoding
+
+
+@cache
+def _warn_of_code_page(where: str, word: str) -> None:
+    log.warning(
+        "%s%s as Windows-1252, since it is not UTF-8; if %r is misspelt, save it as UTF-8", READING, where, word
+    )
 
 
 def write_atomically(path: Path, content: bytes) -> None:

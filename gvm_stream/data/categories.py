@@ -79,9 +79,10 @@ class Categories:
         if isinstance(value, float) and math.isnan(value):
             return True
         too_long = isinstance(value, str) and len(value) > MAX_LABEL_CHARACTERS
-        if too_long or not isinstance(value, str | int | float | None):
+        if too_long or not (value is None or isinstance(value, (str, int, float))):
             return False
-        column.codes.extend([0] * (len(self._answers) - len(column.codes)))
+        if without := len(self._answers) - len(column.codes):
+            column.codes.extend([0] * without)
         column.codes.append(column.values.setdefault(label_of(value), len(column.values)))
         return len(column.values) <= MAX_VALUES + 1
 

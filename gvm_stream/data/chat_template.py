@@ -20,6 +20,7 @@ from gvm_stream.data.context_window import end_token_ids as end_token_ids
 from gvm_stream.data.images.marks import MARK, as_parts, stored_path
 from gvm_stream.data.messages import content_of, has_text_parts, map_texts, texts_in, with_content
 from gvm_stream.data.prompts import Prompt
+from gvm_stream.data.rendering import render_all
 from gvm_stream.data.turns import by_turns
 from gvm_stream.errors import ConfigError
 from gvm_stream.models.tokens import end_of_turn, framing_tokens, read_template
@@ -77,8 +78,10 @@ class PromptEncoder:
         """Text that the chat template writes between the user's question and the assistant's answer."""
         if reasoning := THINKING.search(self._turn):  # prompts may have been rendered with or without it
             self._turn = self._turn[: reasoning.start()].rstrip()
+        self._turn_starts = (*self._special, *self._openings)
+        self._special_openings = tuple(filter(self._holds_special, self._openings))
         turn_end = end_of_turn(tokenizer, self._template_kwargs)
-        self._chat_ids = by_turns(self._ids, tokenizer, turn_end)
+        self._chat_ids = by_turns(self._all_ids, tokenizer, turn_end)
         self._end = turn_end if self._chat and turn_end is not None else tokenizer.eos_token_id
         framing = tokenizer.convert_ids_to_tokens(sorted(framing_tokens(tokenizer, [*end_tokens, turn_end])))
         roles = {token for token in self._special if token in frames[0][0] + self._turn}
@@ -109,9 +112,30 @@ class PromptEncoder:
     def encode_verbatim(self, chat: Sequence[Message]) -> list[int] | Problem:
         """Return the token ids [P] of messages that may have any fields, and whose special tokens are real ones."""
         try:
-            return self._chat_ids(self._render(self._after_system(chat)))
+            return self._chat_ids([self._render(self._after_system(chat))])[0]
         except TEMPLATE_ERRORS as error:
             return Problem("template_refused", f"the chat template says: {error}")
+
+    def encode_ordinary(self, prompts: Sequence[Sequence[Message]]) -> list[list[int] | None]:
+        """Return for each prompt what `encode` and `encode_verbatim` do, in a fraction of their time, or None if it
+        needs them: if it has more than roles and plain texts, or if the chat template refuses one of the prompts."""
+        ordinary = {n: messages for n, messages in enumerate(prompts) if all(map(self._is_ordinary, messages))}
+        if self._images or len(ordinary) < 2:
+            return [None] * len(prompts)
+        if self._chat:
+            try:
+                chats = [self._after_system(one) for one in ordinary.values()]
+                ids = self._chat_ids(render_all(self._tokenizer, chats, self._template_kwargs))
+            except TEMPLATE_ERRORS:
+                return [None] * len(prompts)
+        else:
+            ids = self._all_ids([one[0]["content"] for one in ordinary.values()], plain=not self._verbatim, bos=True)
+        return [*map(dict(zip(ordinary, ids, strict=True)).get, range(len(prompts)))]
+
+    def _is_ordinary(self, message: Message) -> bool:
+        if len(message) != 2 or not isinstance(text := message.get("content"), str):
+            return False
+        return not (self._holds_special(f"role {message['role']} content {text}") or self.is_rendered(text))
 
     @cached_property
     def _reads_parts(self) -> bool:
@@ -144,7 +168,7 @@ class PromptEncoder:
                 return self._encode_around(rendered, messages)
         except TEMPLATE_ERRORS as error:
             return Problem("template_refused", f"the chat template says: {error}")
-        return self._chat_ids(rendered)
+        return self._chat_ids([rendered])[0]
 
     def encode_response(self, text: str) -> list[int]:
         """Return the token ids of a response that the model ends itself. They are empty if the text is."""
@@ -187,9 +211,9 @@ class PromptEncoder:
         Special-token text that somebody typed into a prompt does not have that form.
         """
         plain = text.removeprefix(self._bos)
-        if self._turn and self._turn in plain and plain.startswith((*self._special, *self._openings)):
+        if self._turn and self._turn in plain and plain.startswith(self._turn_starts):
             return True
-        return any(plain.startswith(opening) for opening in self._openings if self._holds_special(opening))
+        return plain.startswith(self._special_openings)
 
     def special_tokens_in(self, text: str) -> int:
         return sum(map(text.count, self._special))
@@ -264,9 +288,22 @@ class PromptEncoder:
             text, add_special_tokens=bos, split_special_tokens=plain, return_special_tokens_mask=bos
         )
         ids = msgspec.convert(found["input_ids"], list[int])
-        while bos and len(ids) > 1 and found["special_tokens_mask"][len(ids) - 1]:
-            ids.pop()
-        return ids
+        return _without_suffix(ids, found["special_tokens_mask"]) if bos else ids
+
+    def _all_ids(self, texts: list[str], *, plain: bool = False, bos: bool = False) -> list[list[int]]:
+        """Like `_ids`, by the batch call of `tokenizers`, which spares the offsets and masks."""
+        backend = getattr(self._tokenizer, "backend_tokenizer", None)
+        if backend is None or len(texts) < 2:
+            return [self._ids(text, plain=plain, bos=bos) for text in texts]
+        first = self._ids(texts[0], plain=plain, bos=bos)  # transformers thereby sets the options of the backend
+        others = backend.encode_batch_fast(texts[1:], add_special_tokens=bos)
+        return [first, *[_without_suffix(one.ids, one.special_tokens_mask) if bos else one.ids for one in others]]
+
+
+def _without_suffix(ids: list[int], added: Sequence[int]) -> list[int]:
+    while len(ids) > 1 and added[len(ids) - 1]:
+        ids.pop()
+    return ids
 
 
 def _tool_names(schemas: object) -> Iterator[str]:

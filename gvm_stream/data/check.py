@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 from collections.abc import Mapping, Sequence
 from datetime import date, time, timedelta
 from decimal import Decimal
@@ -29,6 +30,9 @@ from gvm_stream.verify.reward_function import needs_gold
 SHAREGPT_ROLES = {"human": "user", "gpt": "assistant"}
 TOOL_ROLES = ("tool", "function", "ipython")
 """Roles of a tool's result, which may be empty or any JSON value."""
+PLAIN_NUMBER = re.compile(r"-?[0-9]{1,15}(?:\.[0-9]{1,15})?")
+NUMBER_KINDS = frozenset({"exact", "numeric", "gsm8k", "math"})
+"""Verifiers that need no settings, and can use every `PLAIN_NUMBER` as a gold answer."""
 
 
 class Problem(msgspec.Struct, frozen=True):
@@ -71,7 +75,7 @@ def read_question(row: RawRow, data: DataSection) -> tuple[tuple[Message, ...], 
 
 def length_problem(messages: Sequence[Message], max_tokens: int) -> Problem | None:
     """Return a problem if a prompt is so long that it is not worth the tokenizer's time and memory."""
-    characters = sum(len(whole_text(message)) for message in messages)
+    characters = sum(map(len, map(whole_text, messages)))
     if max(characters, 4 * len(messages)) > max_prompt_characters(max_tokens):
         return Problem("too_long", f"{characters:,} characters, data.max_prompt_tokens = {max_tokens}")
     return None
@@ -129,6 +133,8 @@ def _read_message(item: object) -> Message | Problem:
 
 def before_answer(messages: tuple[Message, ...]) -> tuple[Message, ...]:
     """Return the messages before the assistant's answer to the last question or result, or all if there is none."""
+    if messages[-1]["role"] == "user":
+        return messages
     roles = [message["role"] for message in messages]
     asked = max((position for position, role in enumerate(roles) if role not in ("assistant", "system")), default=0)
     return messages[: roles.index("assistant", asked)] if "assistant" in roles[asked:] else messages
@@ -204,6 +210,8 @@ def read_gold(row: RawRow, verifier: VerifierSection) -> Gold | Problem:
     if kind and kind not in VERIFIER_KINDS:
         return Problem("unknown_verifier", f"there is no verifier {kind[:40]!r}{nearest(kind, VERIFIER_KINDS)}")
     kinds = row_kinds(row, verifier)
+    if type(row.answer) in (str, int) and NUMBER_KINDS.issuperset(kinds) and PLAIN_NUMBER.fullmatch(str(row.answer)):
+        return Gold(str(row.answer), kind)  # reading it as a formula would take a third of the time for a short row
     if isinstance(row.answer, list) and (readers := JSON_KINDS.intersection(kinds)):
         detail = f"a list may be several answers or one JSON value for {min(readers)}; write the JSON value as a text"
         return Problem("ambiguous_answer", detail)

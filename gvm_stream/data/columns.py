@@ -17,7 +17,7 @@ def column_names(row: Row) -> Iterator[str]:
     """Yield the names of the columns, and `column.member` for each member of an object in a column."""
     for name, value in row.items():
         yield name
-        if isinstance(value, Mapping):
+        if not isinstance(value, (str, int)) and isinstance(value, Mapping):  # the second test is slow
             yield from (f"{name}.{member}" for member in column_names(value))
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 from functools import cache
 from typing import TYPE_CHECKING
 
@@ -30,12 +30,13 @@ def context_window(config: Config) -> int | None:
     return None if model is None or "hf_overrides" in config.producer.engine_options else max_positions(model.to_dict())
 
 
-def require_embeddings(config: Config, prompts: Iterable[Prompt]) -> None:
+def require_embeddings(config: Config, prompts: Sequence[Prompt]) -> None:
     """Raise ModelError if a prompt has a token that the tokenizer knows but the model does not."""
     size = getattr(_text_config(config.model.source), "vocab_size", None)
+    if size is None or np.frombuffer(b"".join(prompt.tokens for prompt in prompts), "<i4").max(initial=0) < size:
+        return
     for prompt in prompts:
-        largest = int(np.frombuffer(prompt.tokens, "<i4").max())
-        if size is not None and largest >= size:
+        if (largest := int(np.frombuffer(prompt.tokens, "<i4").max(initial=0))) >= size:
             raise ModelError(
                 f"the tokenizer of model.path = {config.model.path!r} makes the token {largest} for {prompt.id}, but "
                 f"the model knows only the tokens below {size}"

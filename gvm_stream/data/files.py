@@ -46,19 +46,6 @@ class WrittenNumber(float):
         self.text = text
 
 
-def encoding_of(path: Path) -> str:
-    """Return the encoding of a text file.
-
-    UTF-16 and UTF-32 are recognized by the first bytes of the file. Every other file is taken to be UTF-8.
-    """
-    if path.is_file():
-        with path.open("rb") as file:
-            found = json.detect_encoding(file.read(4))
-        if not found.startswith("utf-8"):
-            return found
-    return "utf-8-sig"  # with or without a byte order mark
-
-
 def json_rows(pieces: Iterator[str], where: str, parse_float: Callable[[str], float] = WrittenNumber) -> Rows:
     """Yield the rows of a JSON file that holds either one object per line or one array of objects. `pieces` are those
     of `pieces_of`.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from itertools import chain, islice
 from typing import IO, TypeVar
 
@@ -67,12 +67,17 @@ def has_too_many_values(text: str, marks: str = ",[{") -> bool:
 
 def row_size(row: Mapping[str, object], where: str = "a row") -> int:
     """Return the number of characters and values in a row. Raise DataError if it is beyond a limit."""
-    level, characters, values = list(row.values()), 0, 0
+    level: Collection[object] = row.values()
+    characters, values = 0, len(row)
     for _ in range(MAX_DEPTH):
-        characters += sum(len(value) for value in level if isinstance(value, (str, bytes)))
-        inner = [one.values() if isinstance(one, dict) else one for one in level if isinstance(one, (dict, list))]
-        values += len(level)
-        if characters > MAX_ROW_CHARACTERS or values + sum(map(len, inner)) > MAX_VALUES:
+        inner: list[Collection[object]] = []
+        for value in level:
+            if isinstance(value, (str, bytes)):
+                characters += len(value)
+            elif isinstance(value, (dict, list)):
+                inner.append(value.values() if isinstance(value, dict) else value)
+                values += len(value)
+        if characters > MAX_ROW_CHARACTERS or values > MAX_VALUES:
             raise DataError(f"{where} {TOO_LONG if characters > MAX_ROW_CHARACTERS else TOO_MANY}")
         if not inner:
             return characters + values
@@ -80,12 +85,14 @@ def row_size(row: Mapping[str, object], where: str = "a row") -> int:
     raise DataError(f"{where} {TOO_DEEP}")
 
 
-def first_rows(rows: Iterable[T], count: int, columns: Callable[[T], Mapping[str, object]]) -> list[T]:
-    """Return the first `count` rows, or fewer if together they are as large as one row may be."""
+def first_rows(
+    rows: Iterable[T], count: int, columns: Callable[[T], Mapping[str, object]], max_size: int = MAX_ROW_CHARACTERS
+) -> list[T]:
+    """Return the first `count` rows, or fewer if together they exceed `max_size`, as `row_size` counts it."""
     first, size = [], 0
     for row in islice(rows, count):
         first.append(row)
         size += row_size(columns(row))
-        if size > MAX_ROW_CHARACTERS:
+        if size > max_size:
             break
     return first

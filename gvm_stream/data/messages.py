@@ -49,6 +49,8 @@ def other_fields(message: Message) -> Message:
 
 def whole_text(message: Message) -> str:
     """Return the content, followed by the other fields as JSON."""
+    if len(message) == 2 and isinstance(content := message.get("content"), str):  # the other field is the role
+        return content
     fields = other_fields(message)
     return f"{content_of(message)} {_json(fields)}".lstrip() if fields else content_of(message)
 

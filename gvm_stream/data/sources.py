@@ -24,7 +24,7 @@ from gvm_stream.data.arrow import check_files, holds_bytes, spare_address_space
 from gvm_stream.data.choices import MEANINGS, answers_read
 from gvm_stream.data.column_template import template_columns
 from gvm_stream.data.columns import cell, column_names, listed, nearest, other_spellings
-from gvm_stream.data.files import Row, Rows, encoding_of, json_rows
+from gvm_stream.data.files import Row, Rows, json_rows
 from gvm_stream.data.floats import dataset_rows, parquet_rows
 from gvm_stream.data.limits import (
     NO_MEMORY,
@@ -33,11 +33,13 @@ from gvm_stream.data.limits import (
     pieces_of,
     row_size,
 )
+from gvm_stream.data.progress import with_progress
 from gvm_stream.data.row_sample import RowSample
 from gvm_stream.data.tables import Header, csv_rows, sheet_names, sheet_rows
 from gvm_stream.data.totals import with_total_labels
 from gvm_stream.dependencies.installed import install_advice
 from gvm_stream.errors import ConfigError, DataError
+from gvm_stream.files import text_encoding
 from gvm_stream.verify.reward_function import needs_gold
 
 
@@ -106,16 +108,17 @@ def read_rows(
     `without_gold` says whether a row needs no gold answer, and `alone` what the only column of a table may be called.
     With `all_columns`, every row has every column that any row has, as None if the source lacks it there.
     """
+    key = key or f"data.{split}"
     if data.source == "reasoning_gym":
-        for item in _reasoning_gym_rows(data.reasoning_gym, split, entries=entries):
+        for item in with_progress(_reasoning_gym_rows(data.reasoning_gym, split, entries=entries), key):
             if item.number == 1 and (problem := _template_problem(data, list(column_names(item.columns)), "data")):
                 raise DataError(f"data.reasoning_gym.task = {data.reasoning_gym.task!r} {problem}")
             yield item
         return
     path = data.train if split == "train" else data.heldout
     name = data.train_split if split == "train" else data.heldout_split
-    where = f"{key or f'data.{split}'} = {path!r}"
-    section = key if key not in ("", f"data.{split}") else "data"
+    where = f"{key} = {path!r}"
+    section = key if key != f"data.{split}" else "data"
     read = partial(_dataset_rows, data, path, name, where, Header(data.column_names, alone, section))
     rows = read()
     first = first_rows(rows, ROWS_TO_FIND_COLUMNS, itemgetter(1))
@@ -125,14 +128,18 @@ def read_rows(
     found = dict.fromkeys(column for row in seen for column in column_names(row))
     named = _named_columns(data)
     if "json" in data.file_format(path) and (all_columns or not found.keys() >= named):
-        seen = RowSample[Row](ROWS_TO_FIND_COLUMNS, lambda row: row, column_names).of(row for _, row in read())
+        every = (row for _, row in with_progress(read(), f"the columns of {key}"))
+        seen = RowSample[Row](ROWS_TO_FIND_COLUMNS, lambda row: row, column_names).of(every)
         found |= dict.fromkeys(column for row in seen for column in column_names(row))
     spelled = other_spellings(named - {ANSWER_COLUMN} if data.convention == "trl" else named, found)
     found |= dict.fromkeys(spelled)
     lacking = dict.fromkeys(column for row in (*(row for _, row in first), *seen) for column in row)
 
     def completed(row: Row) -> Row:
-        return {**lacking, **row, **{wanted: cell(row, actual) for wanted, actual in spelled.items()}}
+        whole = {**lacking, **row}
+        for wanted, actual in spelled.items():
+            whole[wanted] = cell(row, actual)
+        return whole
 
     seen = [completed(row) for row in seen]
     if data.whole_rows:  # an agent's rows need no prompt
@@ -146,7 +153,7 @@ def read_rows(
         raise DataError(f"{where} {problem}{_table_advice(data, path, where, section)}")
     with_options, sample = bool(data.option_columns), RowSample[Row](ROWS_TO_CHECK_CHOICES, lambda row: row)
     whole_prompt = "" if data.prompt_template or data.images or with_options else data.prompt_column
-    rows = ((number, completed(row)) for number, row in chain(first, rows))
+    rows = ((number, completed(row)) for number, row in with_progress(chain(first, rows), key))
     for number, row, total in with_total_labels(rows, whole_prompt, data.answer_column):
         if with_options and not total:
             sample.add(row)
@@ -247,7 +254,7 @@ def _dataset_rows(data: DataSection, path: str, split: str, where: str, header: 
         if source == "xlsx":
             yield from sheet_rows(path, data.sheet, where, header)
         elif source in TEXTS:
-            pieces = _text_pieces(path)
+            pieces = _text_pieces(path, where)
             yield from json_rows(pieces, where) if "json" in source else csv_rows(pieces, where, header)
         else:
             check_files(Path(path), source, where)
@@ -256,20 +263,26 @@ def _dataset_rows(data: DataSection, path: str, split: str, where: str, header: 
                 yield number, row
 
 
-def _text_pieces(path: str) -> Iterator[str]:
+def _text_pieces(path: str, where: str) -> Iterator[str]:
     """Yield the text of a file, which may be compressed, or of all files that a pattern names."""
     file = Path(path)
     if file.suffix[1:].lower() in TEXTS and not (set(path) & set("*?[") and not file.exists()):
         # Not by `datasets`, whose import takes longer than reading most files.
-        with file.open(encoding=encoding_of(file), newline="") as text:
+        encoding = "utf-8-sig"
+        if file.is_file():  # a pipe can be read only once
+            with file.open("rb") as content:
+                encoding = text_encoding(content, where)
+        with file.open(encoding=encoding, newline="") as text:
             yield from pieces_of(text)
         return
     from datasets import StreamingDownloadManager
     from datasets.data_files import DataFilesList
     from datasets.utils.file_utils import xopen
 
-    manager, encoding = StreamingDownloadManager(), encoding_of(file)
+    manager = StreamingDownloadManager()
     for name in manager.iter_files(manager.extract(list(DataFilesList.from_patterns([path])))):
+        with xopen(name, "rb") as content:
+            encoding = text_encoding(content, where)
         with xopen(name, "rb") as content, io.TextIOWrapper(content, encoding) as text:
             yield from pieces_of(text)
 

@@ -46,7 +46,11 @@ def with_total_labels(rows: Rows, prompt_column: str, answer_column: str) -> Ite
     footer: list[tuple[int, Row, str]] = []  # held back until it is known whether the table ends with them
     above: Row = {}
     for number, row in rows:
-        labels = {name: found for name, value in row.items() if (found := LABEL.fullmatch(_short_text(value)))}
+        labels = {name: found for name, value in row.items() if (found := _label(value))}
+        if not (labels or footer):
+            above = row
+            yield number, row, ""
+            continue
         words = {(name, found["total"] or found["other"]) for name, found in labels.items()}
         label = ""
         if labels and above:
@@ -65,6 +69,10 @@ def with_total_labels(rows: Rows, prompt_column: str, answer_column: str) -> Ite
             yield number, row, ""
         ordinary |= words
     yield from footer
+
+
+def _label(value: object) -> re.Match[str] | None:
+    return LABEL.fullmatch(text) if (text := _short_text(value)) else None
 
 
 def _short_text(value: object) -> str:

@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import lru_cache
 from itertools import chain
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
-KEPT_TURNS = 256
-Encode = Callable[[str], list[int]]
+Encode = Callable[[list[str]], list[list[int]]]
+"""Returns the token ids of each of several texts."""
 
 
 def by_turns(encode: Encode, tokenizer: PreTrainedTokenizerBase, turn_end: int | None) -> Encode:
@@ -22,11 +21,15 @@ def by_turns(encode: Encode, tokenizer: PreTrainedTokenizerBase, turn_end: int |
     """
     if not (end := _certain_cut(tokenizer, turn_end)):
         return encode
-    cached = lru_cache(KEPT_TURNS)(encode)
+    known: dict[str, list[int]] = {}  # the turns of the last call
 
-    def encode_turns(text: str) -> list[int]:
-        first, *others = text.split(end)
-        return list(chain(cached(first), *(cached(end + turn) for turn in others)))
+    def encode_turns(texts: list[str]) -> list[list[int]]:
+        nonlocal known
+        cut = [[first, *[end + turn for turn in others]] for first, *others in (text.split(end) for text in texts)]
+        turns = dict.fromkeys(chain.from_iterable(cut))
+        new = [turn for turn in turns if turn not in known]
+        known = {turn: known[turn] for turn in turns if turn in known} | dict(zip(new, encode(new), strict=True))
+        return [[*chain.from_iterable(map(known.__getitem__, own))] for own in cut]
 
     return encode_turns
 

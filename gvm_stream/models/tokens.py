@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from gvm_stream.dependencies.unmatched import hide_unmatched
 from gvm_stream.errors import ConfigError, ModelError
+from gvm_stream.files import decode_text
 from gvm_stream.models.files import holder_of, hub_cache_problem, read_settings, small_files, split_revision
 
 if TYPE_CHECKING:
@@ -63,11 +63,9 @@ def read_template(given: str) -> str:
             content = file.read(MAX_TEMPLATE_BYTES + 1)
         if len(content) > MAX_TEMPLATE_BYTES:
             raise ConfigError(f"{where} is larger than 1 MiB; expected a file with a Jinja template")
-        text = content.decode(json.detect_encoding(content)).replace("\r\n", "\n")
+        text = decode_text(content, where).replace("\r\n", "\n")
     except OSError as error:
         raise ConfigError(f"{where}: {error.strerror}; expected a Jinja template, or a file with one") from error
-    except UnicodeDecodeError as error:
-        raise ConfigError(f"{where} is not encoded as UTF-8; save it as UTF-8") from error
     if not is_jinja(text) or given.endswith(".json"):
         raise ConfigError(f"{where} is no Jinja file; expected one like the chat_template.jinja of a model")
     return text

@@ -609,8 +609,12 @@ def test_row_numbers_are_those_of_the_file(tmp_path: Path, name: str, text: str)
 @pytest.mark.parametrize(
     ("name", "content", "message"),
     [
-        ("rows.csv", "prompt,answer\ncafé,2\n".encode("latin-1"), "not encoded as UTF-8 .*0xe9"),
-        ("rows.json", '[{"prompt": "café"}]'.encode("latin-1"), "not encoded as UTF-8 .*0xe9"),
+        (
+            "rows.csv",
+            ("prompt,answer\n" + "Сколько дней в неделе?,7\n" * 9).encode("cp1251"),
+            "not encoded as UTF-8 .*0xd1",
+        ),
+        ("rows.json", '[{"prompt": "Größe caf_"}]'.encode().replace(b"_", b"\xe9"), "not encoded as UTF-8 .*0xe9"),
         ("rows.csv", b"prompt,answer\n1,000+1?,1001\n", "row 2: 3 cells, but the header names 2 columns"),
         ("rows.json", b'[{"prompt": "a"}, 5]', "row 2: not a JSON object but '5'"),
         ("rows.json", b'{\n"prompt": "a"}', "one object per line or one array of objects was expected"),

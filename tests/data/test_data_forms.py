@@ -1,6 +1,7 @@
 """The same rows in every form of file that people have: read like clean ones, or refused with the cause."""
 
 import csv
+import gzip
 import io
 import json
 from datetime import date, datetime, time, timedelta
@@ -59,11 +60,41 @@ def found(path, **keys):
     ]
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "cp1252"])
 @pytest.mark.parametrize("name", TEXTS)
 def test_text_files_hold_the_same_rows(tmp_path, name, encoding) -> None:
     (tmp_path / name).write_bytes(TEXTS[name].encode(encoding))
     assert found(tmp_path / name) == ROWS
+
+
+WESTERN = ["Où est l'hôtel? À côté", "¿Cuántos años?", "Quanto é a ação?", "Perché è così?", "Größe", "x² + £5 ÷ ½ €"]
+
+
+@pytest.mark.parametrize("rows", [1, 30])
+@pytest.mark.parametrize("prompt", WESTERN)
+def test_windows_1252_is_read_with_a_warning_that_shows_a_word(tmp_path, caplog, prompt, rows):
+    (tmp_path / "rows.csv").write_text("prompt,answer,level\n" + f"{prompt},1,1\n" * rows, "cp1252")
+    for _ in range(2):
+        assert [row["prompt"] for row in found(tmp_path / "rows.csv")] == [prompt] * rows
+    (warning,) = caplog.messages
+    assert "rows.csv' as Windows-1252" in warning
+    assert warning.rpartition("; if ")[2].split("'")[1] in prompt
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "cp1252"])
+@pytest.mark.parametrize("name", ["rows.csv", "rows.csv.gz"])
+@pytest.mark.parametrize("position", [(1 << 16) - 1, (1 << 17) - 1, 1 << 20])
+def test_the_only_accent_may_come_late(tmp_path, name, encoding, position):
+    text = "prompt,answer,level\n".ljust(position - 5, "x") + ",1,1\né,2,2\n"
+    content = text.encode(encoding)
+    (tmp_path / name).write_bytes(gzip.compress(content) if name.endswith(".gz") else content)
+    assert found(tmp_path / name, source="csv")[-1]["prompt"] == "é"
+
+
+def test_utf_8_is_utf_8_however_garbled_it_looks(tmp_path, caplog):
+    prompt = "Ã©Â¿\ufffd\x81§¶Ж中" * 20
+    (tmp_path / "rows.csv").write_text(f"prompt,answer,level\n{prompt},1,1\n", "utf-8")
+    assert (found(tmp_path / "rows.csv")[0]["prompt"], caplog.messages) == (prompt, [])
 
 
 def test_a_header_in_upper_case_is_taken(tmp_path) -> None:

@@ -29,14 +29,14 @@ def tokenizer_with(prefix, others=(), **options):
 def test_the_ids_are_those_of_the_whole_text(prefix, options):
     tokenizer, end = tokenizer_with(prefix, **options)
     whole = partial(tokenizer.encode, add_special_tokens=False)
-    encode = by_turns(whole, tokenizer, end)
+    encode = by_turns(lambda texts: [*map(whole, texts)], tokenizer, end)
     for text in map("".join, product(["a", " ", "<e>"], repeat=4)):
-        assert encode(text) == whole(text), text
+        assert encode([text, text + "a"]) == [whole(text), whole(text + "a")], text
 
 
 def test_shared_turns_are_encoded_once():
     asked = []
-    encode = by_turns(lambda text: asked.append(text) or [], *tokenizer_with("first"))
-    encode("rules<e>one<e>answer:")
-    encode("rules<e>two<e>answer:")
-    assert asked == ["rules", "<e>one", "<e>answer:", "<e>two"]
+    encode = by_turns(lambda texts: asked.extend(texts) or [[] for _ in texts], *tokenizer_with("first"))
+    encode(["rules<e>one<e>answer:"])
+    encode(["rules<e>two<e>answer:", "rules<e>three<e>answer:"])
+    assert asked == ["rules", "<e>one", "<e>answer:", "<e>two", "<e>three"]

@@ -18,7 +18,7 @@ from gvm_stream.data.images.marks import SHOWN
 from gvm_stream.data.images.unused import UnusedImages
 from gvm_stream.data.limits import NO_MEMORY
 from gvm_stream.data.prompts import BadRow, Prompt, label
-from gvm_stream.data.rows.prompt import read_prompt
+from gvm_stream.data.rows.prompt import read_prompts
 from gvm_stream.data.sources import Split, source_rows
 from gvm_stream.data.store import ROWS_SHOWN, describe_bad_rows, describe_unused_images
 from gvm_stream.errors import DataError
@@ -45,8 +45,7 @@ class SourceRows:
         self._columns = Categories(source.data)
         self.unused_images = UnusedImages(getattr(source.data, split))
         try:
-            for row in rows:
-                found = read_prompt(source.data, verifier, encoder, split, row, source.name, store)
+            for row, found in read_prompts(source.data, verifier, encoder, split, rows, source.name, store):
                 self.rows[row.number] = found
                 if isinstance(found, Prompt):
                     self._columns.add(row.columns, found.answer)

@@ -17,8 +17,10 @@ from gvm_stream.verify.reward_function import needs_gold
 
 def verbatim_chat(row: RawRow, data: DataSection) -> list[Any]:
     """Return the messages of a row if they are to be passed on as they are, or else none."""
-    chat, composed = row.prompt, data.images or data.prompt_template or data.option_columns
-    if data.convention != "trl" or data.format != "chat" or composed or not isinstance(chat, list):
+    chat = row.prompt
+    if data.convention != "trl" or data.format != "chat" or not isinstance(chat, list):
+        return []
+    if data.images or data.prompt_template or data.option_columns:
         return []
     usual = all(isinstance(one, Mapping) and isinstance(one.get("role"), str) for one in chat)
     return chat if usual and not image_parts(chat) else []
