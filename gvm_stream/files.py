@@ -20,6 +20,7 @@ log = logging.getLogger(__name__)
 READING = "reading "
 """Beginning of the lines that tell the user how a file is read, and how far."""
 BLOCK_BYTES, MAX_BLOCKS = 1 << 16, 1 << 12
+WORDS_SHOWN = 8
 MAX_NOISE = 1.0
 """Limit of charset_normalizer. Its default refuses French or arithmetic; Greek, Russian or Chinese exceeds this."""
 INPUTS = "inputs"
@@ -72,15 +73,14 @@ def text_encoding(file: IO[bytes], where: str) -> str:
     found = from_bytes(sample, cp_isolation=["cp1252"], threshold=MAX_NOISE, preemptive_behaviour=False).best()
     if found is None:
         return "utf-8"
-    _warn_of_code_page(where, re.findall(r"\w{0,20}[^\0-\x7f]\w{0,20}", str(found))[0])
+    words = {letter: word for word in re.findall(r"[^\s,;|\"]{1,30}", str(found)) for letter in word if letter > "~"}
+    _warn_of_code_page(where, " ".join([*dict.fromkeys(words.values())][:WORDS_SHOWN]))
     return found.encoding
 
 
 @cache
-def _warn_of_code_page(where: str, word: str) -> None:
-    log.warning(
-        "%s%s as Windows-1252, since it is not UTF-8; if %r is misspelt, save it as UTF-8", READING, where, word
-    )
+def _warn_of_code_page(where: str, words: str) -> None:
+    log.warning("%s%s as Windows-1252, as it is not UTF-8; if %r is garbled, save it as UTF-8", READING, where, words)
 
 
 def write_atomically(path: Path, content: bytes) -> None:

@@ -72,13 +72,13 @@ WESTERN = ["Où est l'hôtel? À côté", "¿Cuántos años?", "Quanto é a aç�
 
 @pytest.mark.parametrize("rows", [1, 30])
 @pytest.mark.parametrize("prompt", WESTERN)
-def test_windows_1252_is_read_with_a_warning_that_shows_a_word(tmp_path, caplog, prompt, rows):
+def test_windows_1252_is_read_with_a_warning_that_shows_its_letters(tmp_path, caplog, prompt, rows):
     (tmp_path / "rows.csv").write_text("prompt,answer,level\n" + f"{prompt},1,1\n" * rows, "cp1252")
     for _ in range(2):
         assert [row["prompt"] for row in found(tmp_path / "rows.csv")] == [prompt] * rows
     (warning,) = caplog.messages
     assert "rows.csv' as Windows-1252" in warning
-    assert warning.rpartition("; if ")[2].split("'")[1] in prompt
+    assert all(letter in warning for letter in prompt if not letter.isascii())
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "cp1252"])
