@@ -18,7 +18,7 @@ DOWNWARDS = (
     "runner",
     "display",
     "producers learner broker",
-    "diagnosis fingerprints sizing compat.replay compat.first_rule compat.second_rule compat.peak_rate",
+    "diagnosis fingerprints sizing migrate",
     "weights heldout_scores",
     "wire",
     "metrics",
@@ -68,6 +68,8 @@ def layer_of(name: str) -> str:
     """The entry of `DOWNWARDS` for a dotted name within the package."""
     first, *rest = name.removeprefix("gvm_stream.").split(".")
     inner = ".".join([first, *rest[:1]])
+    if inner == "migrate.journal":  # it extends the broker's state, and only the broker imports it
+        return "broker"
     return inner if inner in LEVEL else {"__main__": "cli", "__init__": "compat"}.get(first, first)
 
 

@@ -25,10 +25,10 @@ def close_group(
     counted = group.counted()
     scored = [outcome for _, _, outcome in counted]
     rewards, is_success = _rewards(scored, planner), [outcome.accepted for outcome in scored]
-    successes = sum(is_success)
+    outcomes, successes = GroupRewards(rewards, is_success), sum(is_success)
     oldest = [outcome.oldest_version for outcome in scored]
     newest = [o.oldest_version if o.newest_version is None else o.newest_version for o in scored]
-    found = planner.coefficients(group, GroupRewards(rewards, is_success)) if scored else GroupCoefficients([])
+    found = planner.decider.coefficients(group, outcomes) if scored else GroupCoefficients([])
     weights, train_probs = found.weights or [0.0] * len(scored), found.train_probs or [1.0] * len(scored)
     members = [
         structs.replace(

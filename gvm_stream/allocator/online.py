@@ -718,8 +718,8 @@ class OnlineAllocator:
         """Plan the next batch if one may be planned. Return whether it was."""
         if (step := self._next_step()) is None:
             return False
-        planned = self.planner.plan_batch(self.prompts, step, self._versions[-1], self._scheduler.is_busy)
-        if not (planned := self.planner.review(planned)):
+        decider, busy = self.planner.decider, self._scheduler.is_busy
+        if not (planned := decider.plan_batch(self.prompts, step, self.version, busy, frozenset())):
             return False
         self._scheduler.open_batch(step, self._min_version(step), planned)
         return True

@@ -127,9 +127,11 @@ class OpenGroup:
         return PlannedGroup(*required, *optional)
 
     def progress(self) -> TargetProgress | None:
-        """Return how far the group has come towards its share of the variance target, if it has one."""
+        """Return how far the group has come towards its share of the variance target. Return None if it has no share,
+        or more rollouts than the rule takes, because another version of the rule has launched them."""
         if self.target_rule and not self._progress:
-            self._progress = self.target_rule.read(self.known(drained=True))
+            progress = self.target_rule.read(known := self.known(drained=True))
+            self._progress = progress if len(progress.weights) == len(known) else None
         return self._progress
 
     def move_to(self, batch: int) -> None:

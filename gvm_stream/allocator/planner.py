@@ -7,8 +7,7 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Literal, NamedTuple, Protocol
 
@@ -76,7 +75,20 @@ class OpenWork(Protocol):
     def batch(self, step: int) -> tuple[ClosedGroup, ...] | None: ...
 
 
-Review = Callable[[list[PlannedGroup]], list[PlannedGroup]]
+class Decider(Protocol):
+    """The decisions that the scheduler carries out, as `GroupPlanner` describes them."""
+
+    def plan_batch(
+        self, prompts: Prompts, step: int, version: int, busy: Callable[[int], bool], exclude: frozenset[int]
+    ) -> list[PlannedGroup]: ...
+
+    def advance(self, group: OpenGroup, work: OpenWork) -> Sequence[Decision]: ...
+
+    def after_drop(self, group: OpenGroup, work: OpenWork) -> Sequence[Decision]: ...
+
+    def draws_again(self, batch: OpenBatch, work: OpenWork) -> bool: ...
+
+    def coefficients(self, group: OpenGroup, outcomes: GroupRewards) -> GroupCoefficients: ...
 
 
 class GroupPlanner(ABC):
@@ -100,26 +112,14 @@ class GroupPlanner(ABC):
         """Decrease of variance per token of the last rollout granted in the newest step."""
         self.costs: Costs | None = None
         """The costs in seconds by which the policy allocates; None for tokens."""
-        self.uses_reward_scale = True
-        """False during the replay of a journal from before there were a `RewardScale` and a `RewardFloor`."""
-        self.floors_by_task = True
-        """False during the replay of a journal from before `RewardFloor.add_mixed`."""
         self.recent_rewards, self.reward_floor = RecentRewards(), RewardFloor()
         self.estimates = estimates
         self._seed = seed
         self.shadow_share = settings.shadow_uniform
         """Share of the groups that are controls on uniformly drawn prompts."""
         self.control_rollouts = settings.control_rollouts
-        self.review: Review = list
-        """Gets the plan of each new batch, and returns the one to carry out."""
-
-    @contextmanager
-    def reviewed_by(self, review: Review) -> Iterator[None]:
-        self.review = review
-        try:
-            yield
-        finally:
-            self.review = list
+        self.decider: Decider = self
+        """Where the scheduler gets its decisions. A journal takes this place to record or to repeat them."""
 
     # --- decisions ---
 
@@ -242,11 +242,10 @@ class GroupPlanner(ABC):
     def remember_rewards(self, groups: Sequence[tuple[OpenGroup, ClosedGroup]]) -> None:
         """Count the rewards of a committed batch in the scales and in the floor."""
         self.recent_rewards = self.recent_rewards.after([rewards_of(closed) for _, closed in groups])
-        if self.uses_reward_scale:
-            outcomes = (self.real(group.counted_outcomes()) for group, _ in groups)
-            real = [GroupRewards([o.reward for o in some], [o.accepted for o in some]) for some in outcomes]
-            self.reward_floor.add(group.rewards for group in real)
-            self.reward_floor.add_mixed(real if self.floors_by_task else ())
+        outcomes = (self.real(group.counted_outcomes()) for group, _ in groups)
+        real = [GroupRewards([o.reward for o in some], [o.accepted for o in some]) for some in outcomes]
+        self.reward_floor.add(group.rewards for group in real)
+        self.reward_floor.add_mixed(real)
 
     def reward_scale(self, groups: Iterable[ClosedGroup]) -> RewardScale:
         batch = [*map(rewards_of, groups)]
@@ -289,6 +288,16 @@ class GroupPlanner(ABC):
     def stopping_rule(self, saved: object) -> StoppingRule | None:
         """Return the stopping rule of a saved group. Without one, the group ends at the size that it has."""
         return None
+
+    def planning_state(self) -> dict[str, Any]:
+        """Return all that `plan_batch` changes in the planner, as plain data."""
+        targets = {"planned_variance": self.planned_variance, "relative_target": self.relative_target}
+        return {"price": self.price, "draw": self.draw.state_dict(), **targets}
+
+    def load_planning_state(self, state: dict[str, Any]) -> None:
+        self.planned_variance, self.relative_target = state["planned_variance"], state["relative_target"]
+        self.price = state["price"]
+        self.draw.load_state_dict(state["draw"])
 
     def state_dict(self) -> dict[str, Any]:
         return {"price": self.price, "price_factor": 1.0, "costs": msgspec.to_builtins(self.costs)}

@@ -51,6 +51,8 @@ class Prompts:
         """Number of prompts taken from the source."""
         self._window_order: dict[int, None] = {}
         """Positions that hold prompts of the source, oldest first."""
+        self.requests: list[tuple[int, int, frozenset[int]]] | None = None
+        """If it is a list, it gets (count, version, exclude) of each request, with which `next` repeats its effect."""
 
     def add(self, prompts: Iterable[PromptId], frequency: float = 1.0, stratum: str = "") -> None:
         if not 0 < frequency < math.inf:
@@ -98,6 +100,8 @@ class Prompts:
         """Return the positions of up to `count` different prompts to sample, none of them in `exclude`. New prompts
         from the source come first. Raise ValueError for a prompt from the source that exists already or is not a
         string."""
+        if self.requests is not None:
+            self.requests.append((int(count), version, exclude))
         chosen = self._from_source(count, busy)
         self._readmit(version)
         taken = {*exclude, *chosen}
@@ -119,6 +123,8 @@ class Prompts:
     def candidates(self, count: int, version: int, busy: Callable[[int], bool]) -> Ints:
         """Return the positions of all prompts that may be sampled, including up to `count` new ones from the source.
         Raise ValueError like `next`."""
+        if self.requests is not None:
+            self.requests.append((0, version, frozenset()))
         self._from_source(count, busy)
         self._readmit(version)
         return self.usable()

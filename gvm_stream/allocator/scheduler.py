@@ -140,7 +140,7 @@ class GroupScheduler:
             raise KeyError(f"group {number} is not open")
         group = self.groups[number]
         closed = self._close(Decision(group, exit="dropped", dropped=True), reason)
-        return (closed, *self._carry_out(self._planner.after_drop(group, self)))
+        return (closed, *self._carry_out(self._planner.decider.after_drop(group, self)))
 
     # --- batches ---
 
@@ -239,7 +239,7 @@ class GroupScheduler:
         return group
 
     def _advance(self, group: OpenGroup) -> tuple[ClosedGroup, ...]:
-        return self._carry_out(self._planner.advance(group, self))
+        return self._carry_out(self._planner.decider.advance(group, self))
 
     def _carry_out(self, decisions: Iterable[Decision]) -> tuple[ClosedGroup, ...]:
         """Launch further rollouts and end groups as the planner has decided. Return the groups closed."""
@@ -286,7 +286,7 @@ class GroupScheduler:
         if self._settings.carry_over:
             if (first := self.batches[min(self.batches)]) is batch or first.open:  # a complete one never changes
                 self._complete_next()
-        elif not (batch.open or dropped) and self._planner.draws_again(batch, self):
+        elif not (batch.open or dropped) and self._planner.decider.draws_again(batch, self):
             self._draw_again(batch)
         return closed
 
@@ -295,7 +295,7 @@ class GroupScheduler:
         batches = [*self.batches.values()]
         while not batches[0].open or carry_over(batches, self.groups):
             self._launch = sorted((group.batch, n) for n, group in self.groups.items() if self._wants_launch(n))
-            if not self._planner.draws_again(batches[0], self):
+            if not self._planner.decider.draws_again(batches[0], self):
                 return
             self._draw_again(batches[0])
 
@@ -303,7 +303,8 @@ class GroupScheduler:
         """Add groups of further prompts. Those without signal stay, so that rewards and gains are measured on all."""
         batch.draws += 1
         taken = frozenset(self.groups[number].prompt for number in batch.groups)
-        self._open_all(batch, self._planner.plan_batch(self.prompts, batch.number, self.version, self.is_busy, taken))
+        planned = self._planner.decider.plan_batch(self.prompts, batch.number, self.version, self.is_busy, taken)
+        self._open_all(batch, planned)
 
     def _straggler(self, group: OpenGroup, item: WorkItem, outcome: Outcome) -> None:
         """Record the outcome of a rollout whose group had already ended."""

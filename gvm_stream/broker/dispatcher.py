@@ -7,10 +7,13 @@ Payloads (tokens and log-probs) are not part of the state and go to the spool se
 from __future__ import annotations
 
 import logging
+import time
 from collections import deque
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 
 import msgspec
+from msgspec.structs import replace
 
 from gvm_stream.allocator.outcome_check import grad_sq_norm_problem
 from gvm_stream.allocator.types import (
@@ -18,6 +21,7 @@ from gvm_stream.allocator.types import (
 )
 from gvm_stream.broker.comparability import reward_settings
 from gvm_stream.broker.costs.meter import CostMeter, trained_work
+from gvm_stream.broker.decisions import Decided
 from gvm_stream.broker.history.missing_verdicts import MissingVerdicts
 from gvm_stream.broker.history.record import NEW_REWARD
 from gvm_stream.broker.incoming import IncomingRollouts
@@ -36,23 +40,21 @@ from gvm_stream.broker.journal import (
     RewardCodeRead,
     RunEnded,
     Trained,
-    TrendsBegan,
     Upgraded,
     WeightsPublished,
     encode_entry,
 )
 from gvm_stream.broker.outgoing import OutgoingMessages
 from gvm_stream.broker.peers import Lease, Peer
-from gvm_stream.broker.plans import recording
 from gvm_stream.broker.recovery import initial_state, recover
 from gvm_stream.broker.rollout_log import RolloutReservoir
 from gvm_stream.broker.run_length import estimate_length, spent_with
 from gvm_stream.broker.run_state import Effects
 from gvm_stream.broker.skipped_batches import LEARNED, skipped_problem
+from gvm_stream.broker.snapshots import SnapshotSchedule
 from gvm_stream.broker.spool import Changes, Saved
 from gvm_stream.broker.tally import Tally, count_stale, show_evaluation
 from gvm_stream.checks.groups import group_problem, in_words
-from gvm_stream.compat.replay import needs_snapshot
 from gvm_stream.config import BUDGETS, Config
 from gvm_stream.data.prompts import PromptSet, set_of
 from gvm_stream.fingerprints.run import OF_ROWS
@@ -64,9 +66,6 @@ log = logging.getLogger(__name__)
 ORDER_CHUNK = 16
 """Number of work items that a producer gets before the next producer's turn. It keeps rollouts of a prompt together and
 the load even."""
-ENTRIES_PER_SNAPSHOT = 10_000
-"""Number of journal entries after which a snapshot is saved; they take about a second to replay. With more prompts than
-that, the number of prompts counts instead, because the time to save the state grows with it."""
 
 NOTHING = Changes()
 
@@ -98,9 +97,9 @@ class Dispatcher:
         allocation = config.allocation
         self.costs = CostMeter(overlap=allocation.max_lag > 0, prompt_token_cost=allocation.prompt_token_cost)
         self._changes = Changes()
-        self._entries = 0
-        """Number of journal entries since the last snapshot."""
-        self._entries_per_snapshot = max(ENTRIES_PER_SNAPSHOT, len(prompts.train))
+        self._snapshots = SnapshotSchedule(len(prompts.train))
+        self._has_revision = False
+        """True once the spool says which revision its journal has."""
         self._skipped = 0
         """Number of batches in a row that the learner has skipped, since this process was started."""
         self._discarded_step: int | None = None
@@ -111,18 +110,20 @@ class Dispatcher:
     def restore(self, saved: Saved, prompts: PromptSet, before: Config) -> None:
         """Continue from what a spool has saved. `before` is the configuration that the run had until now, with which
         alone the journal leads to the right state. Raise StreamError if the spool does not fit this run."""
-        self._entries = self._entries_per_snapshot if needs_snapshot(self.state.allocator) else len(saved.journal)
         if saved.snapshot is None and not saved.journal:
             return
-        if before == self._config:
-            recover(self.state, saved.snapshot, saved.journal)
-        else:
-            state = initial_state(before, prompts)
-            recover(state, saved.snapshot, saved.journal)
+        self._has_revision = True
+        state = self.state if before == self._config else initial_state(before, prompts)
+        began = time.thread_time()
+        if recover(state, saved.snapshot, saved.journal) < REVISION:
+            self._snapshots.request()  # no journal mixes old entries with today's
+        elif saved.journal:
+            self._snapshots.replay_s = time.thread_time() - began
+        if state is not self.state:
             self.state.continue_from(state)
             if reward_settings(before) != reward_settings(self._config):
                 self._forget_rewards()
-            self._entries = self._entries_per_snapshot  # the journal before this point needs the other configuration
+            self._snapshots.request()  # the journal before this point needs the other configuration
         if self.state.allocator.committed_steps < self.state.steps:
             self.state.ended = False
         self._apply(Restarted())
@@ -142,14 +143,14 @@ class Dispatcher:
         soon."""
         log.error("the allocator's spool has lost the last %d batches, which are sampled and trained on again", batches)
         self.state.lost_batches += batches
-        self._entries = self._entries_per_snapshot
+        self._snapshots.request()
 
     def take_changes(self, *, snapshot: bool = False) -> Changes | None:
         """Return what has changed since the last call, or None if nothing has. With `snapshot`, the changes include a
         snapshot of the state."""
-        if snapshot or self._entries >= self._entries_per_snapshot:
+        if snapshot or (self._durable and self._snapshots.is_due):
             self._changes.snapshot = _encode(self.state.state_dict())
-            self._entries = 0
+            self._snapshots.replay_s, self._has_revision = 0.0, True
         elif self._changes == NOTHING:
             return None
         taken, self._changes = self._changes, Changes()
@@ -176,19 +177,17 @@ class Dispatcher:
 
     def dispatch(self, producers: Sequence[Peer], now: float) -> Iterator[tuple[Peer, m.Work]]:
         """Yield work for producers that have credits, one chunk for each producer in turn."""
-        if not self.state.trends:
-            self._apply(TrendsBegan())
         waiting = deque(peer for peer in producers if peer.takes_work)
         while waiting:
             peer = waiting.popleft()
             if not self.state.can_issue(peer.version):
                 continue
             slots = min(peer.credits, ORDER_CHUNK)
-            with recording(self.state.allocator.planner) as plans:
+            with self._recording() as decisions:
                 items = self.state.apply_asked(peer.key, slots, peer.version)
-            choices = self._outgoing.choices(items)
-            self.state.apply_choices(choices)
-            self._note(Asked(peer.key, slots, peer.version, len(items), choices, tuple(plans)))
+                choices = self._outgoing.choices(items)
+                self.state.apply_choices(choices)
+            self._note(Asked(peer.key, slots, peer.version, len(items), choices, tuple(decisions)))
             if not items:
                 continue
             for item in items:
@@ -212,8 +211,9 @@ class Dispatcher:
         calls, read = (min(max(sum([rollout.judge_usage[i] for rollout in rollouts]), 0), 1 << 40) for i in (0, 1))
         extra_tokens = sum([rollout.extra_tokens for rollout in rollouts])
         entry = Reported(peer.key, peer.last_seq, tuple(results), seconds, extra_tokens, (calls, read))
-        effects = self.state.apply_reported(entry)
-        self._note(entry)
+        with self._recording() as decisions:
+            effects = self.state.apply_reported(entry)
+        self._note(replace(entry, decisions=tuple(decisions)))
         for step, position in effects.kept:
             self._changes.rollouts.setdefault(step, {})[rollouts[position].rollout_id] = rollouts[position].payload
         self._take_effect(effects)
@@ -231,8 +231,9 @@ class Dispatcher:
             for lease in leases
         )
         entry = Lost(why, tuple(items), seconds, interrupted)
-        effects = self.state.apply_lost(entry)
-        self._note(entry)
+        with self._recording() as decisions:
+            effects = self.state.apply_lost(entry)
+        self._note(replace(entry, decisions=tuple(decisions)))
         self._take_effect(effects)
         log.log(
             logging.INFO if interrupted else logging.WARNING,
@@ -301,7 +302,7 @@ class Dispatcher:
             if reason:
                 log.info("batch %d is the last: %s", batch.step + 1, reason)
                 self._apply(LastBatchChosen(batch.step + 1, reason))
-        return msgspec.structs.replace(batch, last=True) if state.last else batch
+        return replace(batch, last=True) if state.last else batch
 
     def commit(self, done: m.StepDone, seconds: float) -> None:
         """Commit a batch that the learner has finished. Raise ValueError if the dispositions in `done` do not fit the
@@ -313,13 +314,13 @@ class Dispatcher:
                 self._metrics.count("gvm_messages_refused")
             else:
                 grad_sq_norms[rollout_id] = grad_sq_norm
-        done = msgspec.structs.replace(done, energies=grad_sq_norms)
+        done = replace(done, energies=grad_sq_norms)
         batch, groups = self.batch(done.step), self.state.allocator.batch(done.step)
         if self._discarded_step == done.step:
             raise ValueError("its rewards are from before the change of the reward; resume all processes of the run")
-        entry = Trained(done, seconds)
-        self.state.apply_trained(entry)
-        self._note(entry)
+        with self._recording() as decisions:
+            self.state.apply_trained(Trained(done, seconds))
+        self._note(Trained(done, seconds, tuple(decisions)))
         self._skipped = 0 if done.trained else self._skipped + 1
         self._missing.committed(done.step)
         assert batch is not None
@@ -331,8 +332,9 @@ class Dispatcher:
         count_stale(self._metrics, groups, set(done.fates.get(Disposition.STALE, ())))
 
     def cover(self, steps: Sequence[int]) -> None:
-        """Let the spool delete the batches that no checkpoint needs. `steps` has, for each complete checkpoint, the
-        number of batches trained on before it."""
+        """Save a snapshot with a new checkpoint, and let the spool delete the batches that no checkpoint needs. `steps`
+        has, for each complete checkpoint, the number of batches trained on before it."""
+        self._snapshots.checkpointed(max(steps))
         oldest = min(steps)
         if oldest > self.state.oldest_checkpoint_step:
             self._apply(CheckpointsAdvanced(oldest))
@@ -346,25 +348,32 @@ class Dispatcher:
     # --- internal ---
 
     def _apply(self, entry: Entry) -> None:
-        # The first entry of a new or resumed run passes through here.
-        if self.state.revision < REVISION:
-            self.state.apply(upgraded := Upgraded(REVISION))
-            self._note(upgraded)
         self.state.apply(entry)
         self._note(entry)
+
+    @contextmanager
+    def _recording(self) -> Iterator[list[Decided]]:
+        """Yield a list that gets the decisions of a change, and count the time that its replay would take."""
+        began = time.thread_time()
+        with self.state.recording() as recorder:
+            yield recorder.made
+        self._snapshots.replay_s += time.thread_time() - began - recorder.planning_s
 
     def _forget_rewards(self) -> None:
         """Start afresh with another reward. The journal has no entry for that, so a snapshot follows."""
         self.state.forget_rewards(initial_state(self._config, self._prompts))
-        self._entries, self._batch, self._skipped = self._entries_per_snapshot, None, 0
+        self._snapshots.request()
+        self._batch, self._skipped = None, 0
         self._discarded_step = step = self.state.allocator.committed_steps
         log.warning(NEW_REWARD.format(step))
 
     def _note(self, entry: Entry) -> None:
         if not self._durable:
             return
+        if not self._has_revision:
+            self._changes.journal.append(encode_entry(Upgraded(REVISION)))
+            self._has_revision = True
         self._changes.journal.append(encode_entry(entry))
-        self._entries += 1
 
     def _take_effect(self, effects: Effects) -> None:
         self._changes.forget += effects.unused

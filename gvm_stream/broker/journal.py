@@ -6,11 +6,12 @@ import msgspec
 
 from gvm_stream.allocator.types import Outcome
 from gvm_stream.broker.costs.meter import MeasuredCosts
+from gvm_stream.broker.decisions import Decided
 from gvm_stream.wire.messages import StepDone
 
-REVISION = 7
-"""Revision of the rules by which entries change the state. A journal is replayed by the rules that it was written with,
-so a change of these needs a new revision. A change of the plans of new batches needs none, since `Asked` has them."""
+REVISION = 8
+"""Revision of the journal's format. The entries hold every decision of the allocation rule, so a change of that rule
+needs no new revision. A change of the order in which work is issued, retried, carried over or evaluated does."""
 
 
 class _Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -30,8 +31,8 @@ class Asked(_Entry, tag="ask", frozen=True, array_like=True, gc=False):
     configuration."""
     choices: tuple[tuple[int, int, int], ...] = ()
     """(batch, group, result of `PromptMethod.choose`) of the groups that began with these items."""
-    plans: tuple[bytes, ...] | None = None
-    """Plans of the batches that began with these items, as in `plans.py`; None up to revision 5."""
+    decisions: tuple[Decided, ...] = ()
+    """What was decided during this change, in that order. `Reported`, `Lost` and `Trained` have the same."""
 
 
 class AttemptResult(_Entry, frozen=True, array_like=True, gc=False):
@@ -61,6 +62,7 @@ class Reported(_Entry, tag="report", frozen=True, array_like=True, gc=False):
     """Number of tokens of extra answers."""
     judge_usage: tuple[int, int] = (0, 0)
     """Number of calls to a judge, and of its tokens."""
+    decisions: tuple[Decided, ...] = ()
 
 
 class Lost(_Entry, tag="lost", frozen=True, array_like=True, gc=False):
@@ -72,6 +74,7 @@ class Lost(_Entry, tag="lost", frozen=True, array_like=True, gc=False):
     seconds: float
     interrupted: bool = False
     """As in `Expired`."""
+    decisions: tuple[Decided, ...] = ()
 
 
 class WeightsPublished(_Entry, tag="publish", frozen=True, array_like=True, gc=False):
@@ -97,6 +100,7 @@ class Trained(_Entry, tag="train", frozen=True, array_like=True, gc=False):
 
     done: StepDone
     seconds: float
+    decisions: tuple[Decided, ...] = ()
 
 
 class CheckpointsAdvanced(_Entry, tag="cover", frozen=True, array_like=True, gc=False):
@@ -130,11 +134,6 @@ class CostsMeasured(_Entry, tag="costs", frozen=True, array_like=True, gc=False)
     costs: MeasuredCosts
 
 
-class TrendsBegan(_Entry, tag="trends", frozen=True, array_like=True, gc=False):
-    """From here on, learned estimates follow trends and start from the first evaluation. Journals of 569f97a lack this
-    entry, and replay without either."""
-
-
 class GroupsBegan(_Entry, tag="groups", frozen=True, array_like=True, gc=False):
     """From here on, each group goes to one producer, because these parts of the reward compare its responses."""
 
@@ -142,7 +141,7 @@ class GroupsBegan(_Entry, tag="groups", frozen=True, array_like=True, gc=False):
 
 
 class Upgraded(_Entry, tag="upgrade", frozen=True, array_like=True, gc=False):
-    """From here on, the rules of this revision apply. Before the first such entry, those of revision 0 do."""
+    """From here on, entries have this revision. It is a run's first entry; later, the snapshot has the revision."""
 
     revision: int
 
@@ -171,7 +170,6 @@ Entry = (
     | LastBatchChosen
     | LengthEstimated
     | CostsMeasured
-    | TrendsBegan
     | GroupsBegan
     | Upgraded
 )

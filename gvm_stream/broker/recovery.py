@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import logging
 from collections.abc import Sequence
+from contextlib import nullcontext
 from typing import Any
 
 import msgspec
@@ -12,32 +13,33 @@ import numpy as np
 
 from gvm_stream.allocator.estimates.features import Features
 from gvm_stream.broker.costs.prefixes import unshared_tokens
-from gvm_stream.broker.journal import (
-    decode_entry,
-)
+from gvm_stream.broker.journal import REVISION, decode_entry
 from gvm_stream.broker.run_state import RunState
-from gvm_stream.compat.replay import policy_as_written
 from gvm_stream.config import Config
 from gvm_stream.data.features import features_of
 from gvm_stream.data.prompts import PromptSet, measured
 from gvm_stream.errors import StreamError
+from gvm_stream.migrate.journal import as_written, decode_old_entry, revision_of
 
 log = logging.getLogger(__name__)
 
 
-def recover(state: RunState, snapshot: bytes | None, journal: Sequence[bytes]) -> None:
-    """Load the snapshot, then apply the journal entries after it. Raise StreamError if they do not fit this run."""
-    saved: dict[str, Any] = {}
-    if snapshot is not None:
-        try:
-            saved = msgspec.msgpack.decode(snapshot, type=dict[str, Any], strict=False)
-        except msgspec.MsgspecError as error:
-            raise StreamError(f"the saved state of the allocator cannot be read: {error}") from error
-        state.load_state_dict(saved)
-    with policy_as_written(state.allocator, saved):
+def recover(state: RunState, snapshot: bytes | None, journal: Sequence[bytes]) -> int:
+    """Load the snapshot into a new state, then apply the journal entries after it. Return the revision that they were
+    written in. Raise StreamError if they do not fit this run."""
+    try:
+        saved = None if snapshot is None else msgspec.msgpack.decode(snapshot, type=dict[str, Any], strict=False)
+    except msgspec.MsgspecError as error:
+        raise StreamError(f"the saved state of the allocator cannot be read: {error}") from error
+    if (revision := revision_of(saved, journal)) > REVISION:
+        raise StreamError(f"the journal has revision {revision}, expected at most {REVISION}; upgrade gvm-stream")
+    old = revision < REVISION
+    with as_written(state, saved) if old else nullcontext():
+        if saved is not None:
+            state.load_state_dict(saved)
         for number, data in enumerate(journal, 1):
             try:
-                state.apply(decode_entry(data))
+                state.apply(decode_old_entry(data) if old else decode_entry(data))
             except msgspec.MsgspecError as error:
                 raise StreamError(f"entry {number} of the journal cannot be read: {error}") from error
             except ValueError as error:
@@ -45,6 +47,7 @@ def recover(state: RunState, snapshot: bytes | None, journal: Sequence[bytes]) -
     log.info(
         "continuing after batch %d, %d entries of the journal repeated", state.allocator.committed_steps, len(journal)
     )
+    return revision
 
 
 def initial_state(config: Config, prompts: PromptSet) -> RunState:

@@ -11,7 +11,8 @@ from __future__ import annotations
 import logging
 from bisect import bisect_right
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import msgspec
@@ -19,6 +20,7 @@ import msgspec
 from gvm_stream.allocator.ledger import Reception
 from gvm_stream.allocator.online import OnlineAllocator
 from gvm_stream.allocator.outcome_check import JUDGED
+from gvm_stream.allocator.published.planner import PolicyPlanner
 from gvm_stream.allocator.statistics.reward_scale import RewardFloor
 from gvm_stream.allocator.types import (
     ClosedGroup,
@@ -30,6 +32,7 @@ from gvm_stream.allocator.types import (
 )
 from gvm_stream.broker.comparability import evaluation_settings
 from gvm_stream.broker.costs.meter import MeasuredCosts
+from gvm_stream.broker.decisions import Decided, DecisionRecorder, DecisionReplay
 from gvm_stream.broker.evaluation import EvalRound, Evaluation
 from gvm_stream.broker.evaluation_schedule import (
     abandon_evaluations,
@@ -51,6 +54,7 @@ from gvm_stream.broker.history.rows import EvalRow
 from gvm_stream.broker.history.set_aside import UnscorableRows
 from gvm_stream.broker.history.stops import LastStops
 from gvm_stream.broker.journal import (
+    REVISION,
     Asked,
     AttemptResult,
     CheckpointsAdvanced,
@@ -66,18 +70,15 @@ from gvm_stream.broker.journal import (
     RewardCodeRead,
     RunEnded,
     Trained,
-    TrendsBegan,
-    Upgraded,
     WeightsPublished,
 )
-from gvm_stream.broker.plans import replaying
 from gvm_stream.broker.run_length import spent
-from gvm_stream.compat import replay
 from gvm_stream.config import Config
 from gvm_stream.config.allocator_settings import allocator_settings
 from gvm_stream.data.mixing import add_training_sets
 from gvm_stream.data.prompts import PromptSet, measured, set_of
 from gvm_stream.errors import StreamError
+from gvm_stream.estimators.advantages import PosteriorBaseline
 from gvm_stream.methods import PromptMethod, load_methods
 from gvm_stream.sample import is_evaluation
 
@@ -121,7 +122,11 @@ class RunState:
         ranks_last = config.verifier.overlong.mode != "score"
         settings = msgspec.structs.replace(settings, truncated_last=ranks_last)
         self.allocator = OnlineAllocator(settings, seed=config.run.seed)
-        self._learns, cost = settings.learns, config.allocation.prompt_token_cost
+        planner, advantage = self.allocator.planner, self.methods.advantage
+        if isinstance(planner, PolicyPlanner) and isinstance(advantage, PosteriorBaseline):
+            planner.signal_threshold = advantage.threshold
+        self._decider: DecisionRecorder | DecisionReplay | None = None
+        cost = config.allocation.prompt_token_cost
         costs = None if prompt_tokens is None else [cost * tokens for tokens in prompt_tokens]
         add_training_sets(self.allocator, config.data, list(train), costs)
         self.evaluation = Evaluation(
@@ -153,8 +158,6 @@ class RunState:
         """The run's last batch, set once a budget has ended the sampling for training."""
         self.length: LengthEstimated | None = None
         self.costs: MeasuredCosts | None = None
-        self._set_trends(False)
-        self._set_revision(0)
         self.comparing: tuple[str, ...] = ()
         """The parts of the reward that need whole groups."""
         self.lost_batches = 0
@@ -171,22 +174,25 @@ class RunState:
         """Apply an entry of the journal. Raise StreamError or ValueError if it does not fit the state."""
         match entry:
             case Asked():
-                with replaying(self.allocator.planner, entry.plans):
+                with self._replaying(entry.decisions):
                     items = self.apply_asked(entry.owner, entry.slots, entry.version)
-                if len(items) != entry.issued:
-                    raise StreamError(
-                        f"the journal does not fit the configuration: {entry.issued} rollouts were issued, now "
-                        f"{len(items)} would be; resume the run once with the configuration it had"
-                    )
-                self.apply_choices(entry.choices)
+                    if len(items) != entry.issued:
+                        raise StreamError(
+                            f"the journal does not fit the configuration: {entry.issued} rollouts were issued, now "
+                            f"{len(items)} would be; resume the run once with the configuration it had"
+                        )
+                    self.apply_choices(entry.choices)
             case Reported():
-                self.apply_reported(entry)
+                with self._replaying(entry.decisions):
+                    self.apply_reported(entry)
             case Lost():
-                self.apply_lost(entry)
+                with self._replaying(entry.decisions):
+                    self.apply_lost(entry)
             case WeightsPublished():
                 self.apply_published(entry)
             case Trained():
-                self.apply_trained(entry, again=True)
+                with self._replaying(entry.decisions):
+                    self.apply_trained(entry, again=True)
             case CheckpointsAdvanced():
                 self.oldest_checkpoint_step = entry.step
             case RunEnded():
@@ -197,17 +203,10 @@ class RunState:
                 self._expect(entry)
             case CostsMeasured():
                 self._set_costs(entry.costs)
-            case TrendsBegan():
-                self._set_trends(True)
-            case Upgraded():
-                if not self.revision:
-                    self.record.doubt_best()
-                    replay.end_permanent_quarantine(self.allocator)
-                self._set_revision(entry.revision)
             case GroupsBegan():
                 self._set_comparing(entry.comparing)
                 self.record.rewards.compared_late = self.record.judged > 0
-                if self._rules.groups_change_measure and self.record.rewards.compared_late:
+                if self.record.rewards.compared_late:
                     change_measure(self)
             case RewardCodeRead():
                 if self.reward_code:
@@ -220,6 +219,12 @@ class RunState:
                 self.record.restarted()
                 if (prompts := self.allocator.prompts).exhausted:  # the cause may have been removed
                     prompts.readmission.readmit(prompts, [*prompts.quarantined])
+
+    @contextmanager
+    def recording(self) -> Iterator[DecisionRecorder]:
+        """Record the decisions that are made in the block, for its entry of the journal."""
+        with self._deciding(recorder := DecisionRecorder(self.allocator.planner)):
+            yield recorder
 
     def can_issue(self, version: int) -> bool:
         """Return False if `apply_asked` would find no work for a producer with policy `version` and change nothing."""
@@ -285,8 +290,7 @@ class RunState:
             done.step, done.version, {Disposition(name): rollout_ids for name, rollout_ids in done.fates.items()}
         )
         self.newest_version = max(self.newest_version, done.version)
-        if self._rules.sets_rows_aside:
-            self.unscorable.after_batch(allocator, reward_works=any(done.fates.values()), quiet=again)
+        self.unscorable.after_batch(allocator, reward_works=any(done.fates.values()), quiet=again)
         for prompt in quarantined.difference(allocator.quarantined):
             self.flaky.forget(prompt)
         self.seconds = entry.seconds
@@ -404,8 +408,7 @@ class RunState:
             "last": msgspec.to_builtins(self.last),
             "length": msgspec.to_builtins(self.length),
             "costs": msgspec.to_builtins(self.costs),
-            "trends": self.trends,
-            "revision": self.revision,
+            "revision": REVISION,
             "comparing": list(self.comparing),
             "rejected": msgspec.to_builtins(self.rejected),
             "unscorable": msgspec.to_builtins(self.unscorable),
@@ -430,22 +433,20 @@ class RunState:
         self.last_seq, self.reported = dict(state["heard"]), Counter(state["reported"])
         self.oldest_checkpoint_step, self.seconds = state["covered"], state["seconds"]
         self.started, self.ended = state["started"], state["ended"]
-        self.newest_version = state.get("newest_version", max(state.get("steps", ()), default=-1))
-        self.published = msgspec.convert(state.get("published"), WeightsPublished | None)
-        self.reward_code = state.get("reward_code", "")
-        self.lost_batches = state.get("lost_batches", 0)
-        self.last = msgspec.convert(state.get("last"), LastBatchChosen | None)
-        self._expect(msgspec.convert(state.get("length"), LengthEstimated | None))
-        self._set_costs(msgspec.convert(state.get("costs"), MeasuredCosts | None))
-        self._set_trends(state.get("trends", False))
-        self._set_revision(state.get("revision", 0))
-        self._set_comparing(tuple(state.get("comparing", ())))
+        self.newest_version = state["newest_version"]
+        self.published = msgspec.convert(state["published"], WeightsPublished | None)
+        self.reward_code = state["reward_code"]
+        self.lost_batches = state["lost_batches"]
+        self.last = msgspec.convert(state["last"], LastBatchChosen | None)
+        self._expect(msgspec.convert(state["length"], LengthEstimated | None))
+        self._set_costs(msgspec.convert(state["costs"], MeasuredCosts | None))
+        self._set_comparing(tuple(state["comparing"]))
         self.methods.load_state_dict(PromptMethod, state)
-        self.rejected = msgspec.convert(state.get("rejected", {}), RejectedAnswers)
-        self.unscorable = msgspec.convert(state.get("unscorable", {}), UnscorableRows)
-        self._set_evaluation_size(msgspec.convert(state.get("evaluation_size", {}), EvaluationSize))
-        self.stops.load_state_dict(state.get("stops", {}))
-        self.categories.load_state_dict(state.get("categories", {}))
+        self.rejected = msgspec.convert(state["rejected"], RejectedAnswers)
+        self.unscorable = msgspec.convert(state["unscorable"], UnscorableRows)
+        self._set_evaluation_size(msgspec.convert(state["evaluation_size"], EvaluationSize))
+        self.stops.load_state_dict(state["stops"])
+        self.categories.load_state_dict(state["categories"])
 
     def continue_from(self, before: RunState) -> None:
         """Take over the state of a run that had another configuration until now. Batches that are planned keep their
@@ -481,6 +482,22 @@ class RunState:
 
     # --- internal ---
 
+    @contextmanager
+    def _deciding(self, decider: DecisionRecorder | DecisionReplay) -> Iterator[None]:
+        planner = self.allocator.planner
+        self._decider = planner.decider = decider
+        try:
+            yield
+        finally:
+            self._decider, planner.decider = None, planner
+
+    @contextmanager
+    def _replaying(self, decisions: Sequence[Decided]) -> Iterator[None]:
+        with self._deciding(replay := DecisionReplay(self.allocator.planner, decisions)):
+            yield
+        if replay.left:
+            raise ValueError(f"{len(replay.left)} of its {len(decisions)} decisions are left over, expected none")
+
     @property
     def _samples(self) -> bool:
         """False once a budget has ended training, and while the first batch waits for its prior."""
@@ -490,7 +507,7 @@ class RunState:
     @property
     def _takes_prior(self) -> bool:
         """True if the first evaluation tells the acceptance rates of training."""
-        return self.trends and self._learns and samples_alike(self.config) and not self.comparing
+        return self.allocator.settings.learns and samples_alike(self.config) and not self.comparing
 
     def _set_comparing(self, comparing: tuple[str, ...]) -> None:
         self.comparing = comparing
@@ -506,19 +523,19 @@ class RunState:
         """Let the first evaluation go on with more prompts if there is time. Return whether it does."""
         size, before = self.evaluation_size, set(self.evaluation.prompts)
         size.grow(self.config, self.seconds, max(Counter(map(set_of, self._heldout)).values()))
+        if self._decider:
+            size = self._decider.evaluation_size(finished.step, size)
         self._set_evaluation_size(size)
         if size.growing:
             self.evaluation.extend(finished, [prompt for prompt in self.evaluation.prompts if prompt not in before])
         return size.growing
 
-    def _set_trends(self, trends: bool) -> None:
-        self.trends = trends
-        replay.follow_trends(self.allocator, trends)
+    def _gives_prior(self, finished: EvalRound) -> bool:
+        return finished.step == 0 and self._takes_prior and finished.complete
 
-    def _set_revision(self, revision: int) -> None:
-        self.revision, self._rules = revision, replay.rules_of(revision)
-        self._rules.configure(self.allocator, self.methods)
-        self.flaky.reserves_places = self._rules.flaky_reserves_places
+    @property
+    def _evaluates_truncated_last(self) -> bool:
+        return self.allocator.settings.truncated_last
 
     def _set_costs(self, costs: MeasuredCosts | None) -> None:
         self.costs = costs
@@ -538,16 +555,15 @@ class RunState:
         held_out, method = is_evaluation(rollout_id), self.methods.prompts
         item, kept = (self.evaluation if held_out else self.allocator).ledger.item(rollout_id), False
         if item is not None and item.attempt == attempt and isinstance(outcome, Scored):
-            replay.pause_rewards_if_unstated(self.allocator, outcome)
             watch_reward(self, item, outcome, result)
         deadline = self.allocator.steps_of(item)[-1] if item and not held_out else 0
         if held_out:
-            truncated_last = self.allocator.settings.truncated_last and self._rules.reward_scale
+            truncated_last = self._evaluates_truncated_last
             reception, finished = self.evaluation.tell(rollout_id, attempt, outcome, truncated_last=truncated_last)
             self.evaluation_size.see_verdict(self.seconds)
             if finished is not None and not (self.evaluation_size.growing and self._grows(finished)):
                 finished.lower_stand_ins(self.record.heldout_floor)
-                if finished.step == 0 and self._takes_prior and (finished.complete or self._rules.prior_from_part):
+                if self._gives_prior(finished):
                     take_prior(self.allocator, finished, self._prompts)
                 self.categories.evaluated(finished)
                 effects.evaluated.append(self.record.evaluated(finished, self.seconds, self.allocator.account))

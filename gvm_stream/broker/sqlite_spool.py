@@ -43,6 +43,9 @@ commit. With a larger value, the commit that does the copying takes longer."""
 _RECENT_BYTES = 256 * 2**20
 """Amount of payloads that are also kept in memory, because most are needed only once, soon after they have arrived."""
 
+_PART_BYTES = 16 * 2**20
+"""Size of the rows that a snapshot is divided into. SQLite refuses 1 GB in one, which two million prompts take."""
+
 _SEAL_BYTES = 8
 _COPY_ATTEMPTS = 10
 
@@ -131,7 +134,10 @@ class SqliteSpool:
                 db.execute("REPLACE INTO covered VALUES (0, ?)", [commit.oldest_checkpoint_step])
                 db.execute("DELETE FROM batch WHERE step < ?", [commit.oldest_checkpoint_step])
                 if commit.snapshot is not None:
-                    db.execute("REPLACE INTO snapshot VALUES (0, ?, ?)", [self._next, _sealed(commit.snapshot)])
+                    db.execute("DELETE FROM snapshot")
+                    for start in range(0, len(commit.snapshot) or 1, _PART_BYTES):
+                        part = _sealed(commit.snapshot[start : start + _PART_BYTES])
+                        db.execute("INSERT INTO snapshot VALUES (?, ?, ?)", [start, self._next, part])
                 db.execute(
                     "DELETE FROM journal WHERE id < (SELECT next FROM snapshot) AND newest < ?",
                     [commit.oldest_checkpoint_step],
@@ -248,10 +254,10 @@ def read_copy(path: Path) -> Saved:
 
 
 def _history(db: sqlite3.Connection, path: Path) -> tuple[bytes | None, list[bytes]]:
-    snapshot = db.execute("SELECT content FROM snapshot").fetchone()
+    parts = [_unsealed(part, path) for (part,) in db.execute("SELECT content FROM snapshot ORDER BY id")]
     rows = db.execute("SELECT entries FROM journal WHERE id >= ifnull((SELECT next FROM snapshot), 0) ORDER BY id")
     journal = [entry for (row,) in rows.fetchall() for entry in _entries.decode(_unsealed(row, path))]
-    return _unsealed(snapshot[0], path) if snapshot else None, journal
+    return b"".join(parts) if parts else None, journal
 
 
 def _unsealed(sealed: bytes, path: Path) -> bytes:

@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from gvm_stream.compat.peak_rate import migrated
 from gvm_stream.config import Config
 from gvm_stream.learner.forward_backward import ForwardBackward
 from gvm_stream.learner.optimizers.lr_bounds import rate_bounds
@@ -23,6 +22,7 @@ from gvm_stream.learner.probe_responses import ProbeResponses
 from gvm_stream.learner.ranks import Ranks
 from gvm_stream.learner.step_metrics import StepMetrics
 from gvm_stream.learner.update_kl import UpdateKl
+from gvm_stream.migrate.peak_rate import migrated
 from gvm_stream.sample import SampleGroup
 
 log = logging.getLogger(__name__)

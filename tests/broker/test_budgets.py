@@ -195,27 +195,6 @@ def test_a_run_that_never_had_a_signal_or_has_lost_it_fails_with_the_cause(monke
     assert words in report["reason"]
 
 
-@pytest.mark.parametrize("released", [False, True])
-def test_the_journal_of_dapo_is_replayed_by_the_rule_that_wrote_it(monkeypatch, released):
-    def all_wrong(order, **given):
-        return rollout_of(order, **given | {"reward": -0.1 * (order.work % 2)})
-
-    monkeypatch.setattr("tests.support.scripted_peers.rollout_of", all_wrong)
-    plain = config(steps=4, policy="dapo", shadow_uniform=0.0)
-    stage, learner, _ = ready(
-        config(steps=4, policy="dapo", shadow_uniform=0.0, options={"metric": "reward"}) if released else plain, p=30
-    )
-    stage.play(until=lambda: len(learner.model) == 2)
-    stage.turn()
-    before, saved = stage.broker.dispatcher.state.allocator, stage.disk.load()
-    assert (before.ledger.issued > 30) != released  # groups were replaced
-    again = Dispatcher(plain, prompt_set(), Metrics("allocator"), durable=True)
-    again.restore(replace(saved, snapshot=None) if released else saved, prompt_set(), plain)
-    assert again.state.allocator.state_dict() == before.state_dict()
-    assert again.state.allocator.planner.policy.metric == "success"
-    assert again.take_changes().snapshot
-
-
 def test_an_evaluation_may_be_longer_than_training_allows():
     plain = config(steps=1)
     longest = plain.sampling.max_tokens + 5

@@ -11,7 +11,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from gvm_stream.allocator import Cancelled, Disposition, Failed, Unscorable
+from gvm_stream.allocator import Cancelled, Disposition, Unscorable
 from gvm_stream.broker.dispatcher import ORDER_CHUNK, Dispatcher
 from gvm_stream.config import DataSection, LearnerSection, VerifierSection
 from gvm_stream.metrics import Metrics
@@ -326,18 +326,6 @@ def test_without_a_spool_only_payloads_are_kept() -> None:
     changes = d.commit()
     assert (changes.journal, len(changes.rollouts[0])) == ([], 6)
     d.batch()
-
-
-def test_a_snapshot_comes_when_the_journal_has_grown(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gvm_stream.broker.dispatcher.ENTRIES_PER_SNAPSHOT", 41)
-    d, peer = Desk(config(max_attempts=99)), producer(slots=1)
-    snapshots = []
-    for turn in range(50):
-        (order,) = d.orders(peer)  # an entry
-        d.tell(peer, m.Rollout(work=order.work, attempt=order.attempt, outcome=Failed(reason="?")))  # another one
-        if d.commit().snapshot is not None:
-            snapshots.append(turn)
-    assert snapshots == [18, 39]  # three entries came before
 
 
 @pytest.mark.parametrize(("method", "sent"), [("none", b""), ("dypo", b"\x07\x00\x00\x00")])

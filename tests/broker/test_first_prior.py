@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from gvm_stream.allocator import Scored
-from gvm_stream.broker.journal import AttemptResult, Reported, TrendsBegan, WeightsPublished
+from gvm_stream.broker.journal import AttemptResult, Reported, WeightsPublished
 from gvm_stream.broker.recovery import initial_state
 from gvm_stream.config.file import load_config
 from gvm_stream.data.prepare import load_tokenizer, prepare_prompts
@@ -32,10 +32,9 @@ def prepared(folder, *keys, heldout_column="topic"):
     return config, prepare_prompts(config.data, load_tokenizer(config.model.source), end_tokens=(1,))
 
 
-def first_batch(config, prompts, restart_after=None):
+def first_batch(config, prompts, restart_after=None, slots=64):
     """Return the prompts of the first batch."""
     state, by_id = initial_state(config, prompts), {one.id: one for one in prompts.train + prompts.heldout}
-    state.apply(TrendsBegan())
     state.apply(WeightsPublished(0, 0))
     rng = np.random.default_rng(0)
     for seq, item in enumerate(items := state.apply_asked("producer", 1000, 0)):
@@ -45,7 +44,7 @@ def first_batch(config, prompts, restart_after=None):
         if restart_after is not None and item is items[restart_after]:
             saved, state = msgspec.msgpack.encode(state.state_dict()), initial_state(config, prompts)
             state.load_state_dict(msgspec.msgpack.decode(saved))
-    return [by_id[item.prompt] for item in state.apply_asked("producer", 64, 0)]
+    return [by_id[item.prompt] for item in state.apply_asked("producer", slots, 0)]
 
 
 @pytest.mark.parametrize("named", [[], ['data.label_columns=["topic"]']])
@@ -56,8 +55,8 @@ def test_the_first_batch_prefers_labels_with_short_responses_and_mixed_rewards(n
 
 
 def test_the_adaptive_rule_selects_from_its_first_batch_on(tmp_path):
-    counts = Counter(map(topic, first_batch(*prepared(tmp_path, "run.recipe=recommended"))))
-    assert counts["short"] > counts["long"] + counts["hard"]
+    counts = Counter(map(topic, first_batch(*prepared(tmp_path, "run.recipe=recommended"), slots=1000)))
+    assert min(counts["short"], counts["hard"]) > 2 * counts["long"]  # hard prompts keep their share
 
 
 @pytest.mark.parametrize("restart_after", [40, -1])

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.msgpack import encode
 from msgspec.structs import replace
 
 from gvm_stream.broker.budgets import Spent
-from gvm_stream.broker.journal import Upgraded
+from gvm_stream.broker.spool import Changes
 from gvm_stream.wire import messages as m
 from tests.support.scripted_peers import Learner, Stage, config, ready, rollout_of
 
@@ -59,8 +60,9 @@ def test_the_best_score_of_an_earlier_release_stands_only_if_no_batch_overlapped
     state = stage.broker.dispatcher.state
     row = state.record.evaluations.pop()
     state.record.evaluations.append(replace(row, accuracy=1.0, reward=1.0, seconds=row.seconds + late_s))
-    state.revision = 0
-    state.apply(Upgraded(1))
+    stage.disk.write(stage.disk.prepare([Changes(snapshot=encode(state.state_dict() | {"revision": 0}))]))
+    stage.restart()
+    stage.wait(2)
     stage.play()
     assert learner.last(m.Stop).evaluated.best == best
 

@@ -305,7 +305,8 @@ def broken(stage: Stage, *entries: bytes, snapshot: bytes | None = None) -> str:
     return str(caught.value)
 
 
-def test_a_journal_that_does_not_fit_the_configuration_says_so() -> None:
+def test_a_journal_that_does_not_fit_the_configuration_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gvm_stream.broker.snapshots.SnapshotSchedule.is_due", False)
     stage, learner, _ = ready(config(steps=4), p=30)
     stage.play(lambda: len(learner.model) == 2)
     stage.config = config(steps=1)

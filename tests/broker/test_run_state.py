@@ -27,6 +27,11 @@ CHANCES: dict[str, Any] = {
 }
 
 
+@pytest.fixture
+def whole_journal(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gvm_stream.broker.snapshots.SnapshotSchedule.is_due", False)
+
+
 def fresh(config: Config) -> RunState:
     return initial_state(config, prompt_set())
 
@@ -49,6 +54,7 @@ def torment(stage: Stage, chance: random.Random) -> None:
 
 
 @pytest.mark.parametrize("plan", PLANS, ids=NAMES)
+@pytest.mark.usefixtures("whole_journal")
 def test_a_replay_is_where_the_run_is_at_every_moment(plan: dict[str, Any]) -> None:
     chance = random.Random(7)
     chances = CHANCES | (
@@ -82,6 +88,7 @@ def test_a_replay_is_where_the_run_is_at_every_moment(plan: dict[str, Any]) -> N
     assert stage.report()["outcome"] == "finished"
 
 
+@pytest.mark.usefixtures("whole_journal")
 def test_a_journal_alone_and_a_snapshot_with_the_rest_lead_to_the_same_state() -> None:
     stage, learner, _ = ready(config(steps=4, policy="neyman"), p=4)
     stage.play(lambda: len(learner.model) == 2)
@@ -94,6 +101,7 @@ def test_a_journal_alone_and_a_snapshot_with_the_rest_lead_to_the_same_state() -
         assert encoded(after) == encoded(stage.broker.dispatcher.state)
 
 
+@pytest.mark.usefixtures("whole_journal")
 def test_a_state_of_before_pass_at_k_and_entropy_were_kept_continues() -> None:
     """Its evaluation is half done: of the rewards so far nobody knows which prompts they are of."""
     stage, _, _ = ready(config(steps=2), p=2)

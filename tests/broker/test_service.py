@@ -16,7 +16,7 @@ import trio
 import zmq
 
 from gvm_stream.broker.broker import Broker
-from gvm_stream.broker.journal import Restarted, TrendsBegan, Upgraded, WeightsPublished, decode_entry
+from gvm_stream.broker.journal import Restarted, Upgraded, WeightsPublished, decode_entry
 from gvm_stream.broker.run_state import RunState
 from gvm_stream.broker.service import serve
 from gvm_stream.broker.spool import Spool, SpoolWrite
@@ -224,7 +224,7 @@ async def test_a_killed_service_continues_where_it_was(tmp_path: Path) -> None:
             assert isinstance(await learner.ask(m.StatusRequest()), m.Status)
         await running.assert_alive()
         saved = running.spool.load()  # what a kill would leave
-    assert [type(decode_entry(entry)) for entry in saved.journal] == [Upgraded, WeightsPublished, TrendsBegan]
+    assert [type(decode_entry(entry)) for entry in saved.journal] == [Upgraded, WeightsPublished]
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     again = Service(FullDisk(tmp_path / "spool.sqlite"), context)
     changes = again.broker.dispatcher.take_changes()

@@ -4,6 +4,7 @@ import random
 from collections import defaultdict
 
 import pytest
+from msgspec.msgpack import encode
 from msgspec.structs import replace
 
 from gvm_stream.broker.recovery import initial_state, recover
@@ -53,7 +54,7 @@ def test_no_group_is_split_by_credits_deaths_or_damaged_rollouts_and_the_journal
     assert [len(group.rollouts) for group in desk.dispatcher.batch(0).groups] == [5] * 4
     assert desk.state.conserved
     recover(again := initial_state(config(), prompt_set()), None, desk.commit().journal)
-    assert again.state_dict() == desk.state.state_dict()
+    assert encode(again.state_dict()) == encode(desk.state.state_dict())
     assert spent(again, 0).judge_tokens == 70 * spent(again, 0).judge_calls > 0
 
 

@@ -9,7 +9,6 @@ import numpy as np
 import pytest
 
 from gvm_stream.allocator import Disposition, Scored
-from gvm_stream.broker.journal import REVISION, Upgraded
 from gvm_stream.broker.run_length import epochs_before
 from gvm_stream.broker.run_state import RunState
 from gvm_stream.config.dotted_keys import nested
@@ -43,7 +42,6 @@ GUESSES = {
 def started(keys):
     usual = {"model.path": "m", "data.train": "d", "run.recipe": "recommended-4", "allocation.max_lag": 0}
     state = RunState(parse_config(nested(usual | keys), "test"), [f"train-{n}" for n in range(400)], [])
-    state.apply(Upgraded(REVISION))
     return state
 
 

@@ -322,6 +322,13 @@ class AdaptivePlanner(GroupPlanner):
     def calibrate_variance(self, ratio: float) -> None:
         self.feedback.calibration = min(max(ratio, 1 / MAX_CALIBRATION), MAX_CALIBRATION)
 
+    def planning_state(self) -> dict[str, Any]:
+        return super().planning_state() | {"prompts": self.feedback.prompts, "gain": self.feedback.curriculum.expected}
+
+    def load_planning_state(self, state: dict[str, Any]) -> None:
+        super().load_planning_state(state)
+        self.feedback.prompts, self.feedback.curriculum.expected = state["prompts"], state["gain"]
+
     def state_dict(self) -> dict[str, Any]:
         return super().state_dict() | {"shares": msgspec.to_builtins(self.feedback), "selector": self.draw.state_dict()}
 

@@ -220,7 +220,8 @@ class TargetRule(msgspec.Struct, frozen=True):
     to be needed are launched at once."""
 
     def read(self, scored: Sequence[Scored]) -> TargetProgress:
-        """Return the state of a group after these rollouts, which are in launch order."""
+        """Return the state of a group after these rollouts, which are in launch order. Those beyond the rule's stop get
+        no weight."""
         evidence, weights, predictors = copy(self.evidence), list[float](), []
         weight_left, round_end, variance, share, last_reward = 1.0, 0, 0.0, 0.0, dict[bool, float]()
         first_round = max(self.min_rollouts, SMALL_GROUP if self.baseline else 0, self.max_rollouts * bool(self.slack))
@@ -234,7 +235,7 @@ class TargetRule(msgspec.Struct, frozen=True):
             if round_end == ended:
                 size = max(GROWTH * ended, ceil(FIRST_ROUND * rollouts_left), first_round)
                 round_end += min(rollouts_left, size) if self.rounds else rollouts_left
-            if outcome is None:
+            if outcome is None or not rollouts_left:
                 break
             weights.append(weight := weight_left / rollouts_left)
             predictors.append(known)

@@ -27,7 +27,7 @@ from gvm_stream.allocator.policies.apportionment import SLACK
 from gvm_stream.allocator.policies.stopping_rule import StoppingRule
 from gvm_stream.allocator.prompts import Prompts
 from gvm_stream.allocator.published.coefficients import accepted, class_conditional, down_sample
-from gvm_stream.allocator.published.rounds import AnyRule, advance_by_rule, outcomes_of, rollouts_to_add
+from gvm_stream.allocator.published.rounds import advance_by_rule, outcomes_of, rollouts_to_add, rule_from
 from gvm_stream.allocator.published.selectors import PolicyPick, PromptSelector, SelectionRequest, WeightedDraw
 from gvm_stream.allocator.published.target import leave_one_out_rules
 from gvm_stream.allocator.selection.draw import Selection
@@ -206,7 +206,7 @@ class PolicyPlanner(GroupPlanner):
         if batch.draws >= self.capabilities.max_draws:
             return False
         scored = work.batch(batch.number) or ()
-        if self.settings.coefficient == "rloo" and self.uses_reward_scale:
+        if self.settings.coefficient == "rloo":
             scale, threshold = self.reward_scale(scored), self.signal_threshold
             signal = sum(scale.has_signal(rewards_of(group), group.prior, threshold) for group in scored)
         else:
@@ -323,8 +323,7 @@ class PolicyPlanner(GroupPlanner):
         return None if alike and not self.capabilities.changes_groups else "variance"
 
     def stopping_rule(self, saved: object) -> StoppingRule | None:
-        rule: StoppingRule | None = msgspec.convert(saved, AnyRule | None)
-        return rule
+        return rule_from(saved) if isinstance(saved, dict) else None
 
     def state_dict(self) -> dict[str, Any]:
         state, selector = super().state_dict() | {"price_factor": self.price_factor}, self.selector.state_dict()

@@ -8,18 +8,30 @@ one more at the end of the order, so a round always has as many scored rollouts 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
+import msgspec
 import numpy as np
 
 from gvm_stream.allocator.open_group import Missing, OpenGroup
 from gvm_stream.allocator.planner import Decision
 from gvm_stream.allocator.policies import Outcomes
-from gvm_stream.allocator.published.raft_risk import RiskRule
-from gvm_stream.allocator.published.stopping import AcceptedRule, PosteriorRule, Rule
+from gvm_stream.allocator.policies.stopping_rule import StoppingRule
+from gvm_stream.allocator.published.stopping import Rule
 from gvm_stream.allocator.settings import Settings
 from gvm_stream.allocator.types import Scored
 
-AnyRule = Rule | PosteriorRule | AcceptedRule | RiskRule
+
+def rule_from(saved: dict[str, Any]) -> StoppingRule:
+    """Return a saved stopping rule, which may be of the user's own class. Raise ValueError if no class fits it."""
+    kinds = [StoppingRule]
+    for kind in kinds:
+        kinds += kind.__subclasses__()
+    for kind in reversed(kinds):
+        tag, field = kind.__struct_config__.tag, kind.__struct_config__.tag_field or "type"
+        if saved.get(field) == tag and saved.keys() <= {field, *kind.__struct_encode_fields__}:
+            return msgspec.convert(saved, kind)
+    raise ValueError(f"the stopping rule {saved} is of no class that has been imported")
 
 
 def advance_by_rule(group: OpenGroup, settings: Settings) -> Sequence[Decision]:

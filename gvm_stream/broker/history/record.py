@@ -92,14 +92,6 @@ class Record(msgspec.Struct):
         self.reward_since, self.rewards = len(self.steps), RewardHistory()
         self.diagnosis, self.diagnosed = "", []
 
-    def doubt_best(self) -> None:
-        """Choose the best weights again if the learner has trained on during their evaluation, as it did in journals of
-        revision 0. Their score may then be that of later weights."""
-        found = self.best()
-        best = self.accuracy_at(found.best) if found and found.best else None
-        if best and any(row.seconds < best.seconds for row in self.steps[best.step :]):
-            self.best_after = max(row.step for row in self.evaluations if row.step < len(self.steps))
-
     @property
     def superseded(self) -> int:
         """Number of batches of the last evaluation that does not compete with later ones; -1 if there is none."""

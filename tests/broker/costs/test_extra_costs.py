@@ -6,13 +6,13 @@ from msgspec.structs import replace
 
 from gvm_stream.broker.recovery import initial_state, recover
 from gvm_stream.config.judges import JudgeSection
+from gvm_stream.migrate.journal import as_written
 from tests.support.desk import Desk, producer
 from tests.support.scripted_peers import config, prompt_set, rollout_of
 
 
-@pytest.mark.parametrize(("revision", "cost", "expected"), [(1, 80, 80), (1, 530, 530), (0, 530, 64)])
-def test_a_judge_counts_beyond_max_tokens_except_in_journals_of_revision_0(monkeypatch, revision, cost, expected):
-    monkeypatch.setattr("gvm_stream.broker.dispatcher.REVISION", revision)
+@pytest.mark.parametrize("cost", [80, 530])
+def test_a_judge_counts_beyond_max_tokens_except_during_the_replay_of_revision_0(cost):
     plain, judge = config(), JudgeSection(url="http://127.0.0.1/v1", model="judge", rubric="Is it right?")
     verifier = replace(plain.verifier, kind="judge", judge=judge)
     settings = replace(plain, verifier=verifier, sampling=replace(plain.sampling, max_tokens=64))
@@ -23,4 +23,6 @@ def test_a_judge_counts_beyond_max_tokens_except_in_journals_of_revision_0(monke
     changes = desk.dispatcher.take_changes(snapshot=True)
     for saved in ((None, changes.journal), (changes.snapshot, [])):
         recover(state := initial_state(settings, prompt_set()), *saved)
-        assert state.allocator.estimates.costs(np.arange(40)) == pytest.approx(expected)
+        assert state.allocator.estimates.costs(np.arange(40)) == pytest.approx(cost)
+    with as_written(state, None):
+        assert state.allocator.estimates.costs(np.arange(40)) == pytest.approx(64)

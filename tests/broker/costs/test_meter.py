@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from gvm_stream.broker.costs.meter import CostMeter
-from gvm_stream.broker.journal import CostsMeasured, TrendsBegan, decode_entry
+from gvm_stream.broker.journal import CostsMeasured, decode_entry
 from gvm_stream.broker.recovery import initial_state, recover
 from gvm_stream.wire import messages as m
 from tests.support.desk import Desk, producer
@@ -209,17 +209,3 @@ def test_a_greedy_evaluation_says_nothing_of_training_and_is_not_waited_for():
     settings = config(policy="elimination")
     desk = Desk(msgspec.structs.replace(settings, eval=msgspec.structs.replace(settings.eval, temperature=0.0)))
     assert {order.work < 0 for order in desk.orders(producer())} == {True, False}
-
-
-def test_a_journal_without_trends_replays_without_them_and_gets_them_afterwards():
-    settings, peer = config(steps=20, per_step=8, policy="elimination"), producer()
-    old = Desk(settings)
-    apply = old.dispatcher._apply
-    old.dispatcher._apply = lambda entry: isinstance(entry, TrendsBegan) or apply(entry)
-    train(old, peer, 8)
-    new = Desk(settings)
-    recover(new.state, None, old.dispatcher.take_changes().journal[1:])
-    assert new.state.allocator.state_dict() == old.state.allocator.state_dict()
-    assert not new.state.allocator.estimates.population.trends
-    assert new.orders(peer)
-    assert new.state.allocator.estimates.population.trends

@@ -1,6 +1,6 @@
 """The adaptive rule of journal revision 5, which 0a835b18 wrote. Later journals have their plans.
 
-It serves only to replay journals of that revision. `replay.py` switches to it and back.
+It serves only to replay journals of that revision. `journal.py` switches to it and back.
 """
 
 from __future__ import annotations

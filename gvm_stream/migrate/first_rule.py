@@ -1,6 +1,6 @@
 """The adaptive rule and the scale of rewards up to journal revision 4, which 0c76aed3 wrote.
 
-They serve only to replay such journals, whose entries fit no other plans. `replay.py` switches to them and back.
+They serve only to replay such journals, whose entries fit no other plans. `journal.py` switches to them and back.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from gvm_stream.allocator.selection.states import prompt_states
 from gvm_stream.allocator.statistics.reward_scale import MIN_ALIKE, MIN_MIXED, TOLERANCE, WINDOW, RecentRewards
 from gvm_stream.allocator.statistics.sampling_variance import GroupVariance, SampledGroup
 from gvm_stream.allocator.types import ClosedGroup, Member
-from gvm_stream.compat.second_rule import SecondAdaptivePlanner
+from gvm_stream.migrate.second_rule import SecondAdaptivePlanner
 from gvm_stream.reward_signal import SAME_REWARD, GroupRewards, RewardScale
 
 STANDARD_ERRORS = 2.0
