@@ -18,7 +18,7 @@ DOWNWARDS = (
     "runner",
     "display",
     "producers learner broker",
-    "diagnosis fingerprints sizing compat migrate",
+    "diagnosis fingerprints sizing migrate",
     "weights heldout_scores",
     "wire",
     "metrics",
