@@ -27,6 +27,7 @@ from gvm_stream.config import Config
 from gvm_stream.config.credentials import require_no_secrets
 from gvm_stream.config.file import Resolved, written
 from gvm_stream.config.origins import Origins
+from gvm_stream.data.progress import relay_progress
 from gvm_stream.data.prompts import PromptSet
 from gvm_stream.data.store import describe, load_prompt_set, samples_heldout, save_prompt_set
 from gvm_stream.errors import ConfigError, DataError, GvmStreamError, ModelError, StreamError
@@ -256,7 +257,7 @@ def _run_preparation(settings: Path, out: Path) -> None:
             fork = fork_module(module, arguments, (0, 1, writing), os.environ)
             variables = os.environ | {PARENT: str(os.getpid())}
             process = fork or subprocess.Popen([*module_command(module), *arguments], stderr=writing, env=variables)
-        said = errors.read()
+        said = relay_progress(errors, out.parent)
     if status := process.wait():
         lines = said.strip().splitlines() or [f"preparing the prompts ended with status {status}"]
         error: type[GvmStreamError] = DataError if status == DataError.exit_status else ModelError

@@ -19,6 +19,7 @@ from pathlib import Path
 import trio
 
 from gvm_stream.config import Config
+from gvm_stream.data.progress import follow_progress
 from gvm_stream.display.progress import Progress
 from gvm_stream.environments.notices import NoticeFile
 from gvm_stream.errors import INTERRUPTED, ConfigError, GvmStreamError, plain
@@ -97,6 +98,7 @@ class Supervisor:
                 nursery.start_soon(self._watch_learner)
                 for child in self._producers:
                     nursery.start_soon(self._watch_producer, child)
+                nursery.start_soon(follow_progress, self._folder, self._progress.note)
                 nursery.start_soon(self._show_progress)
                 nursery.start_soon(self._progress.follow_prints)
                 nursery.start_soon(self._progress.check_when_due)

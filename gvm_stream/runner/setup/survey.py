@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import unicodedata
 from array import array
 from collections import Counter
@@ -22,7 +21,7 @@ from gvm_stream.data.check import Problem, row_kinds
 from gvm_stream.data.duplicates import SEVERAL_ANSWERS, repeat_key, same_answers
 from gvm_stream.data.images.unused import UnusedImages
 from gvm_stream.data.prompts import BadRow, Prompt, label
-from gvm_stream.data.rows.prompt import read_prompt
+from gvm_stream.data.rows.prompt import read_prompt, read_prompts
 from gvm_stream.data.sources import RawRow, source_rows
 from gvm_stream.data.split import FEW_PROMPTS, checksum, task_of
 from gvm_stream.environments.tools.functions import data_with_tools
@@ -108,17 +107,11 @@ class Survey:
     def _read(self, source: PromptSource, split: Split) -> None:
         verifier, encoder = self._verifier, self._encoder.with_system(source.data.system)
         data = msgspec.structs.replace(source.data, max_prompt_tokens=self._limit_for(1 << 62), solution_column="")
-        shortest = encoder.encode([{"role": "user", "content": "1"}])
         first: dict[int, tuple[int, int]] = {}  # hash of a prompt with its checksum -> its row and hash of its answer
         respelled: list[tuple[int, int, int]] = []  # that key, a row whose answer has another text, and the first row
         categories, repeats, images = Categories(data), Counter[int](), UnusedImages(getattr(data, split))
         read = partial(read_prompt, data, verifier, encoder if data.images else None, split, name=source.name)
-        bound = _TokenBound(math.inf if isinstance(shortest, Problem) else len(shortest))
-        for row in self._rows(source, split):
-            prompt = read(row)
-            if isinstance(prompt, Prompt) and not data.images and bound.of(prompt.text) > self.max_prompt_tokens:
-                prompt = read_prompt(data, verifier, encoder, split, row, source.name)
-                bound.observe(prompt)
+        for row, prompt in read_prompts(data, verifier, encoder, split, self._rows(source, split), source.name):
             if isinstance(prompt, Problem):
                 self.too_long += prompt.problem == "too_long"
                 self.problem = self.problem or prompt.detail
@@ -183,29 +176,10 @@ class Survey:
         if code:
             gold = read_tests(prompt.answer)
             self.max_tests = max(self.max_tests, len(gold.tests or gold.calls))
-        elif self._answers and _max_tokens(answer := prompt.answer[:MAX_ANSWER_CHARACTERS], 0) > self.answer_tokens:
+        elif self._answers and _max_tokens(answer := prompt.answer[:MAX_ANSWER_CHARACTERS]) > self.answer_tokens:
             self.answer_tokens = max(self.answer_tokens, self._tokens(answer))
 
 
-class _TokenBound:
-    """Upper bounds on the tokens of prompts. Instructions and examples that they share count by an encoded one."""
-
-    def __init__(self, per_message: float) -> None:
-        self._per_message, self._shared, self._tokens = per_message, "", 0
-
-    def observe(self, encoded: Prompt | Problem) -> None:
-        if isinstance(encoded, Prompt):
-            self._shared = "".join(encoded.text.rpartition("\n\n")[:2])
-            self._tokens = len(encoded.tokens) // TOKEN_BYTES
-
-    def of(self, text: str) -> float:
-        if self._shared and text.startswith(self._shared):
-            return self._tokens + _max_tokens(text[len(self._shared) :], self._per_message)
-        return _max_tokens(text, self._per_message)
-
-
-def _max_tokens(text: str, per_message: float) -> float:
-    """Return an upper bound on the tokens of a text, which spares most rows the tokenizer: one for each byte, and the
-    chat template's for each paragraph, since any may be a message."""
-    size = len(text) if text.isascii() else max(len(text.encode()), len(unicodedata.normalize("NFKC", text).encode()))
-    return size + per_message * (1 + text.count("\n\n"))
+def _max_tokens(text: str) -> int:
+    """Return an upper bound on the tokens of a text, which spares most answers the tokenizer: one for each byte."""
+    return len(text) if text.isascii() else max(len(text.encode()), len(unicodedata.normalize("NFKC", text).encode()))

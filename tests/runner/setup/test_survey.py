@@ -147,7 +147,7 @@ def test_messages_get_room_for_the_kept_tokens_of_a_group(tmp_path):
     assert decided(tmp_path, SHORT[:200], *given).stream.max_message_mib == 318
 
 
-def test_rows_with_shared_instructions_are_encoded_only_if_they_may_be_longer(tmp_path, monkeypatch):
+def test_rows_are_not_encoded_one_by_one(tmp_path, monkeypatch):
     encoded, encode = [], PromptEncoder.encode
     monkeypatch.setattr(PromptEncoder, "encode", lambda self, chat: encoded.append(chat) or encode(self, chat))
     rows = [{"prompt": "1\n\n" * 26 + f"{n}=", "answer": n} for n in range(3000)]
