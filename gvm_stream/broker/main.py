@@ -30,6 +30,7 @@ from gvm_stream.config.origins import Origins
 from gvm_stream.data.progress import relay_progress
 from gvm_stream.data.prompts import PromptSet
 from gvm_stream.data.store import describe, load_prompt_set, samples_heldout, save_prompt_set
+from gvm_stream.dependencies.own_version import own_version
 from gvm_stream.errors import ConfigError, DataError, GvmStreamError, ModelError, StreamError
 from gvm_stream.files import write_atomically
 from gvm_stream.forks.client import fork_module
@@ -132,6 +133,7 @@ async def allocate(
                     Resolved(config, origins).record(folder)
                 health.waiting_for = ""
                 report_working()
+                log.info("gvm-stream %s", own_version())
                 log.info("allocator listens on %s; run directory %s", config.stream.address, folder)
                 tracked = Tracked(folder, "allocator", msgspec.to_builtins(config))
                 with open_trackers(config.metrics.trackers, tracked) as track:

@@ -127,7 +127,7 @@ def test_the_time_left_goes_by_the_pace_and_not_by_the_start() -> None:
         stage.now += seconds
         stage.play(lambda step=step: stage.broker.status(stage.now).step >= step)
     first, second = stage.broker.dispatcher.state.record.steps
-    assert left(stage.broker.status(stage.now)) == f"about {8 * (second.seconds - first.seconds):.0f} s left"
+    assert left(stage.broker.status(stage.now)) == f"about {8 * (second.seconds - first.seconds):.0f} seconds left"
 
 
 def test_the_time_left_leaves_out_the_start_up_after_a_resume() -> None:

@@ -30,6 +30,7 @@ from gvm_stream.config import ModelSection
 from gvm_stream.config.limits import MAX_DEPTH
 from gvm_stream.data.prompts import Prompt, PromptSet
 from gvm_stream.data.store import save_prompt_set
+from gvm_stream.dependencies.own_version import own_version
 from gvm_stream.display.report import charts, file
 from gvm_stream.display.report.charts import Series
 from gvm_stream.display.report.conclusions import allocation_helps, bottleneck, collapsed, learned, sound
@@ -435,6 +436,7 @@ def test_names_bring_no_control_characters_and_no_markup() -> None:
 
 def test_the_environment_is_shown() -> None:
     page = render(report(), "a run")
+    assert f"<td>packages.gvm-stream</td><td>{own_version()}</td>" in page
     assert f"<td>packages.trio</td><td>{trio.__version__}</td>" in page
 
 

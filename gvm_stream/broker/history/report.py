@@ -13,6 +13,7 @@ import zmq
 
 from gvm_stream.broker.history.record import Record
 from gvm_stream.data.store import LeftOut
+from gvm_stream.dependencies.own_version import own_version
 from gvm_stream.wire.messages import StepStats
 from gvm_stream.wire.report import AllocationReport, CostsReport, RunReport
 
@@ -124,6 +125,6 @@ def environment() -> dict[str, Any]:
 
 def _version(package: str) -> str:
     try:
-        return version(package)
+        return own_version() if package == "gvm-stream" else version(package)
     except PackageNotFoundError:
         return ""
