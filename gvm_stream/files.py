@@ -23,6 +23,8 @@ BLOCK_BYTES, MAX_BLOCKS = 1 << 16, 1 << 12
 WORDS_SHOWN = 8
 MAX_NOISE = 1.0
 """Limit of charset_normalizer. Its default refuses French or arithmetic; Greek, Russian or Chinese exceeds this."""
+OTHER_CODE_PAGE = re.compile(r"[ðþýšž]|õ(?!e)|[a-z][¡-¬®-±³¶¸-¿]+[a-z]|[à-öø-ÿ]{4}", re.IGNORECASE)
+"""What Turkish, Central European, Baltic and Cyrillic text looks like as Windows-1252. The library does not notice."""
 INPUTS = "inputs"
 """Folder in a run directory with what `gvm_stream.train` was given. It is there before the run."""
 
@@ -71,7 +73,7 @@ def text_encoding(file: IO[bytes], where: str) -> str:
     from charset_normalizer import from_bytes
 
     found = from_bytes(sample, cp_isolation=["cp1252"], threshold=MAX_NOISE, preemptive_behaviour=False).best()
-    if found is None:
+    if found is None or OTHER_CODE_PAGE.search(str(found)):
         return "utf-8"
     words = {letter: word for word in re.findall(r"[^\s,;|\"]{1,30}", str(found)) for letter in word if letter > "~"}
     _warn_of_code_page(where, " ".join([*dict.fromkeys(words.values())][:WORDS_SHOWN]))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import json
 import logging
 import os
 import re
@@ -31,7 +30,7 @@ from gvm_stream.config.resolve import METHOD, origins_of, resume, stored_method,
 from gvm_stream.config.sizes import check_batch_size, check_sizes
 from gvm_stream.config.verifier import with_function_files
 from gvm_stream.errors import ConfigError
-from gvm_stream.files import read_limited, with_own_inputs
+from gvm_stream.files import decode_text, read_limited, with_own_inputs
 from gvm_stream.migrate.config import FORMAT, is_of_run, migrated
 from gvm_stream.models.tokens import read_template
 
@@ -136,11 +135,8 @@ def resolve_joining(path: Path, overrides: AnyOverrides = ()) -> Resolved:
 def _read(path: Path) -> dict[str, Any]:
     content = read_limited(path, MAX_BYTES, "configuration file")
     try:
-        text = re.sub("\r\n?", "\n", content.decode(json.detect_encoding(content)))
+        text = re.sub("\r\n?", "\n", decode_text(content, str(path)))
         raw = msgspec.json.decode(text, type=dict[str, Any]) if path.suffix == ".json" else from_toml(text)
-    except UnicodeDecodeError as error:
-        line = content.count(b"\n", 0, error.start) + 1
-        raise ConfigError(f"{path} is not encoded as UTF-8 in line {line}; save it as UTF-8") from None
     except RecursionError:
         raise ConfigError(f"{path} {TOO_DEEP}") from None
     except (tomllib.TOMLDecodeError, msgspec.DecodeError) as error:

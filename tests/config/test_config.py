@@ -262,7 +262,7 @@ def test_an_override_below_a_value_or_of_an_unknown_key_is_refused(file: Path) -
 
 @pytest.mark.parametrize(
     ("content", "sentence"),
-    [(b"[run\n", "cannot be understood"), (b"\n\xe4", "UTF-8 in line 2"), (None, "does not exist")],
+    [(b"[run\n", "cannot be understood"), ("\n# привет".encode("cp1251"), "UTF-8 in line 2"), (None, "does not exist")],
 )
 def test_an_unreadable_file_is_named(tmp_path: Path, content: bytes | None, sentence: str) -> None:
     path = tmp_path / "b.toml"

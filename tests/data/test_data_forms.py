@@ -81,6 +81,23 @@ def test_windows_1252_is_read_with_a_warning_that_shows_its_letters(tmp_path, ca
     assert all(letter in warning for letter in prompt if not letter.isascii())
 
 
+@pytest.mark.parametrize(
+    ("prompt", "encoding"),
+    [
+        ("Ile jabłek ma Małgosia?", "cp1250"),
+        ("Kolik jablek má každý?", "cp1250"),
+        ("Hány almája van Győzőnek?", "cp1250"),
+        ("Kaç elması kaldı?", "cp1254"),
+        ("Kiek obuolių liko iš jų?", "cp1257"),
+        ("Реши 1+1", "cp1251"),
+    ],
+)
+def test_another_code_page_is_refused_with_its_cause(tmp_path, prompt, encoding):
+    (tmp_path / "rows.csv").write_text(f"prompt,answer,level\n{prompt},1,1\n", encoding)
+    with pytest.raises(DataError, match="UTF-8"):
+        found(tmp_path / "rows.csv")
+
+
 @pytest.mark.parametrize("encoding", ["utf-8", "cp1252"])
 @pytest.mark.parametrize("name", ["rows.csv", "rows.csv.gz"])
 @pytest.mark.parametrize("position", [(1 << 16) - 1, (1 << 17) - 1, 1 << 20])
