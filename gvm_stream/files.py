@@ -23,7 +23,7 @@ BLOCK_BYTES, MAX_BLOCKS = 1 << 16, 1 << 12
 WORDS_SHOWN = 8
 MAX_NOISE = 1.0
 """Limit of charset_normalizer. Its default refuses French or arithmetic; Greek, Russian or Chinese exceeds this."""
-OTHER_CODE_PAGE = re.compile(r"[ðþýšž]|õ(?!e)|[a-z][¡-¬®-±³¶¸-¿]+[a-z]|[à-öø-ÿ]{4}", re.IGNORECASE)
+OTHER_CODE_PAGE = re.compile(r"[ðþýšž]|õ(?!e)|[a-z][¡-¬®-±³¶¹-¿]+[a-z]|[à-öø-ÿ]{4}", re.IGNORECASE)
 """What Turkish, Central European, Baltic and Cyrillic text looks like as Windows-1252. The library does not notice."""
 INPUTS = "inputs"
 """Folder in a run directory with what `gvm_stream.train` was given. It is there before the run."""

@@ -87,7 +87,7 @@ def test_windows_1252_is_read_with_a_warning_that_shows_its_letters(tmp_path, ca
         ("Ile jabłek ma Małgosia?", "cp1250"),
         ("Kolik jablek má každý?", "cp1250"),
         ("Hány almája van Győzőnek?", "cp1250"),
-        ("Kaç elması kaldı?", "cp1254"),
+        ("Doğru cevap kaç?", "cp1254"),
         ("Kiek obuolių liko iš jų?", "cp1257"),
         ("Реши 1+1", "cp1251"),
     ],
