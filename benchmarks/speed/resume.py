@@ -7,7 +7,6 @@ run is then resumed from each of its longest journals: those that a snapshot was
 from __future__ import annotations
 
 import argparse
-import logging
 import tempfile
 import time
 from collections.abc import Callable
@@ -108,9 +107,8 @@ def main() -> None:
     arguments.add_argument("--policy", default="adaptive")
     arguments.add_argument("--batches", type=int, default=200)
     args = arguments.parse_args()
-    threadpool_limits(1)  # as in the allocator's process
-    logging.disable(logging.WARNING)
-    rows = [measure(int(count), args) for count in args.prompts.split(",")]
+    with threadpool_limits(1):  # as in the allocator's process
+        rows = [measure(int(count), args) for count in args.prompts.split(",")]
     finish({"runs": rows, "machine": machine()}, as_json=args.json)
 
 

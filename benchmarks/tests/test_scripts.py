@@ -8,6 +8,7 @@ import pytest
 import torch
 
 from benchmarks.gpu import learner
+from benchmarks.speed import resume
 
 
 @pytest.fixture(autouse=True)
@@ -23,6 +24,13 @@ def test_the_gpu_benchmark_runs_on_a_cpu(monkeypatch: pytest.MonkeyPatch, capsys
     for variant in ("plain", "checkpointed"):
         assert min(result[variant][key] for key in ("tokens_per_second", "tflops", "energy_overhead")) > 0
         assert result[variant]["mfu"] is None
+
+
+def test_the_benchmark_of_a_resume_runs(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    monkeypatch.setattr("sys.argv", ["benchmark", "--json", "--prompts=200", "--batch=16", "--batches=3"])
+    resume.main()
+    (run,) = json.loads(capsys.readouterr().out)["runs"]
+    assert (run["prompts"], run["snapshots"] > 0) == (200, True)
 
 
 def test_floating_point_operations_by_hand() -> None:

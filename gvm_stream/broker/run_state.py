@@ -177,10 +177,7 @@ class RunState:
                 with self._replaying(entry.decisions):
                     items = self.apply_asked(entry.owner, entry.slots, entry.version)
                     if len(items) != entry.issued:
-                        raise StreamError(
-                            f"the journal does not fit the configuration: {entry.issued} rollouts were issued, now "
-                            f"{len(items)} would be; resume the run once with the configuration it had"
-                        )
+                        raise _other_configuration(f"{entry.issued} rollouts were issued, now {len(items)} would be")
                     self.apply_choices(entry.choices)
             case Reported():
                 with self._replaying(entry.decisions):
@@ -496,7 +493,7 @@ class RunState:
         with self._deciding(replay := DecisionReplay(self.allocator.planner, decisions)):
             yield
         if replay.left:
-            raise ValueError(f"{len(replay.left)} of its {len(decisions)} decisions are left over, expected none")
+            raise _other_configuration(f"{len(decisions)} decisions were made, now {len(replay.left)} fewer would be")
 
     @property
     def _samples(self) -> bool:
@@ -597,3 +594,9 @@ class RunState:
         if isinstance(outcome, JUDGED):
             watch_verdict(self, item, result, quarantine=self.config.verifier.quarantine_flaky)
         return deadline if kept else None
+
+
+def _other_configuration(sign: str) -> StreamError:
+    return StreamError(
+        f"the journal does not fit the configuration: {sign}; resume the run once with the configuration it had"
+    )

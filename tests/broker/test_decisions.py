@@ -110,8 +110,8 @@ def test_the_first_evaluation_keeps_the_size_that_it_has_grown_to_under_another_
 @pytest.mark.parametrize(
     ("change", "words"),
     [
-        (lambda decisions: (), r"its next decision is none, expected GroupAdvanced of \d+"),
-        (lambda decisions: (*decisions, decisions[0]), r"1 of its \d+ decisions are left over, expected none"),
+        (lambda decisions: (), r"fit the state: its next decision is none, expected GroupAdvanced of \d+"),
+        (lambda decisions: (*decisions, decisions[0]), r"\d+ decisions were made, now 1 fewer would be"),
     ],
 )
 def test_an_entry_with_other_decisions_than_its_outcomes_need_does_not_fit(change, words):
@@ -119,5 +119,5 @@ def test_an_entry_with_other_decisions_than_its_outcomes_need_does_not_fit(chang
     entries = [*map(decode_entry, stored["journal"])]
     place = next(i for i, entry in enumerate(entries) if isinstance(entry, Reported) and entry.decisions)
     stored["journal"][place] = encode_entry(replace(entries[place], decisions=change(entries[place].decisions)))
-    with pytest.raises(StreamError, match=f"entry {place + 1} of the journal does not fit the state: {words}"):
+    with pytest.raises(StreamError, match=words):
         replayed("graded", stored)

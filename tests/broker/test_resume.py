@@ -305,12 +305,15 @@ def broken(stage: Stage, *entries: bytes, snapshot: bytes | None = None) -> str:
     return str(caught.value)
 
 
-def test_a_journal_that_does_not_fit_the_configuration_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    ("now", "sign"), [({"steps": 1}, "decisions were made"), ({"every": 1}, "rollouts were issued")]
+)
+def test_a_journal_that_does_not_fit_the_configuration_says_so(monkeypatch, now, sign) -> None:
     monkeypatch.setattr("gvm_stream.broker.snapshots.SnapshotSchedule.is_due", False)
     stage, learner, _ = ready(config(steps=4), p=30)
     stage.play(lambda: len(learner.model) == 2)
-    stage.config = config(steps=1)
-    with pytest.raises(StreamError, match=r"the journal does not fit the configuration: \d+ rollouts were issued, now"):
+    stage.config = config(**now)
+    with pytest.raises(StreamError, match=rf"the journal does not fit the configuration: \d+ {sign}, now"):
         stage.restart()
 
 
