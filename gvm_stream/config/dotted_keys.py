@@ -72,7 +72,7 @@ def implied_keys(given: Mapping[str, Any]) -> dict[str, Any]:
         keys["run.steps"] = UNLIMITED_STEPS
     if given.get("learner.optimizer") == "muon" and isinstance(rate := given.get("learner.muon_lr"), int | float):
         keys["learner.lr"] = rate / MUON_FACTOR  # for the weights that Muon does not train
-    if {**keys, **given}.get("learner.lr", "auto") == "auto" and _has_end({**keys, **given}):
+    if {**keys, **given}.get("learner.lr", "auto") == "auto" and has_end({**keys, **given}):
         keys["learner.schedule"] = "linear"  # at a constant rate, the noise of the last steps stays in the model
     if given.get("producer.engine_options"):
         keys["producer.engine"] = "vllm"
@@ -85,7 +85,7 @@ def implied_keys(given: Mapping[str, Any]) -> dict[str, Any]:
     return keys
 
 
-def _has_end(keys: Mapping[str, Any]) -> bool:
+def has_end(keys: Mapping[str, Any]) -> bool:
     """Return whether a run has a length towards whose end its learning rate can decay."""
     budgets = (keys.get(f"run.{key}") for key in ("epochs", "max_seconds", "max_generated_tokens"))
     return keys.get("run.steps") != UNLIMITED_STEPS or any(budgets)

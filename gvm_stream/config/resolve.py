@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from gvm_stream.config.dotted_keys import defaults, dotted, implied_keys, merged, nested
+from gvm_stream.config.dotted_keys import defaults, dotted, has_end, implied_keys, merged, nested
 from gvm_stream.config.origins import KeyOrigin, Origins
 from gvm_stream.config.overrides import Overrides
 from gvm_stream.config.recipes import BELONGS_TO, recipe_keys
@@ -95,7 +95,7 @@ def _recipe(stored: Keys, given: Keys | None = None) -> Keys:
 def _continued(stored: Keys, last: Keys, given: Keys) -> Keys:
     """Return the keys of a stored run that was given the `last` keys, and is now `given` these."""
     values = merge_stored(stored, _implied(last) | last, _implied(given) | given, given)
-    keeps_schedule = SCHEDULE in stored and SCHEDULE not in last | given  # also under a new rate or budget
+    keeps_schedule = SCHEDULE in stored and SCHEDULE not in last | given and has_end(values)  # also at a new rate
     return values | ({SCHEDULE: stored[SCHEDULE]} if keeps_schedule else {})
 
 

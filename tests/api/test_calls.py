@@ -119,7 +119,7 @@ def test_an_extended_run_with_other_settings_keeps_its_evaluations(tmp_path):
     [
         ({"eval.temperature": 0.7}, {"eval.greedy": False}),
         ({"learner.lr": 1e-6}, {}),
-        ({"allocation.rollouts_per_prompt": 8}, {"allocation.options": {"focus": 1}, "allocation.prompts_per_step": 8}),
+        ({"allocation.rollouts_per_prompt": 8}, {"allocation.prompts_per_step": 8}),
         ({"learner.advantage": "grpo"}, {"learner.advantage_options": {}}),
         ({"learner.mini_batches": 16}, {}),
     ],
@@ -135,9 +135,11 @@ def test_a_run_of_an_earlier_recipe_keeps_the_keys_that_a_changed_call_does_not_
         "allocation.prompts_per_step": 16,
         "learner.advantage": "allocated",
         "learner.advantage_options": {"failed": 0.0},
+        "allocation.cost": "seconds",
         "learner.lr": 3e-5,
     }
-    assert resumed(stored, first, changes, tmp_path) == stored | changes | following
+    expected = stored | {"run.recipe": "recommended-2"} | changes | following
+    assert resumed(stored, first, changes, tmp_path) == expected
 
 
 @pytest.mark.parametrize("recipe", ["single", "recommended-4"])

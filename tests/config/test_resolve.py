@@ -91,9 +91,9 @@ def test_a_key_against_the_rule_is_named_beside_an_option_of_the_rule(file):
         )
 
 
-@pytest.mark.parametrize("change", [{"learner.lr": 1e-5}, {"run.target_accuracy": 0.9}])
-def test_a_new_rate_or_budget_keeps_the_schedule(file, change):
-    assert load_config(store(resolve_config(file), file.parent), change).learner.schedule == "linear"
+@pytest.mark.parametrize(("change", "kept"), [({"learner.lr": 1e-5}, True), ({"run.target_accuracy": 0.9}, False)])
+def test_a_resume_keeps_the_decay_as_long_as_the_run_has_an_end(file, change, kept):
+    assert (load_config(store(resolve_config(file), file.parent), change).learner.schedule == "linear") == kept
 
 
 def test_a_run_of_an_earlier_release_gains_no_option_and_no_greedy_evaluation(file):

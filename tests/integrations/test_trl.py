@@ -63,7 +63,9 @@ seen = []
 def reward(completions, prompts, answer, **_):
     seen.append([message["content"] for (message,) in prompts])
     return [float(i % 4 == 0) for i in range(len(answer))]
-made = trainer({str(tmp_path)!r}, 4, reward)
+from gvm_stream.allocator import Rollouts, Settings
+in_groups = Settings(policy="neyman")
+made = trainer({str(tmp_path)!r}, 4, reward, allocation=in_groups)
 finish, given = made._groups.finish, []
 def spy(rewards, tokens, **more):
     given.append(finish(rewards, tokens, **more))
@@ -82,10 +84,9 @@ for names, finished, advantages in zip(seen, given, used, strict=True):
     assert torch.allclose(advantages.double(), 7 / 8 * torch.from_numpy(finished.advantages).flatten())
     assert advantages.abs().sum() > 0
 print(len(seen), made._groups.allocator.committed_steps, made.state.global_step)
-made = trainer({str(tmp_path)!r}, 8)
+made = trainer({str(tmp_path)!r}, 8, allocation=in_groups)
 made.train(resume_from_checkpoint=True)
 print(made._groups.allocator.committed_steps, made.state.global_step)
-from gvm_stream.allocator import Rollouts, Settings
 odd = []
 def only_odd_vary(answer, **_):
     odd.extend(int(gold) % 2 for gold in answer)
@@ -94,7 +95,7 @@ selecting = Settings(policy="elimination", budget=Rollouts(rollouts=4), min_roll
 trainer({str(tmp_path / "selecting")!r}, 36, only_odd_vary, allocation=selecting, label_columns=["answer"]).train()
 assert sum(odd[:160]) < 110 < 140 < sum(odd[-160:]), (sum(odd[:160]), sum(odd[-160:]))
 try:
-    GRPOTrainer("m", right, made.args, [], allocation=Settings(budget=Rollouts(rollouts=12), min_rollouts=4))
+    GRPOTrainer("m", right, made.args, [], allocation=Settings(policy="neyman", budget=Rollouts(rollouts=12)))
 except ValueError as error:
     print(str(error).partition(":")[0])
 """)

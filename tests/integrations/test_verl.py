@@ -61,6 +61,7 @@ SETTINGS = [
     "+actor_rollout_ref.rollout.agent.agent_loop_manager_class=gvm_stream.integrations.verl.Manager",
     "algorithm.adv_estimator=gvm_stream",
     "+trainer.v1.sampler.sampler_kwargs.max_rollouts=16",
+    "+trainer.v1.sampler.sampler_kwargs.policy=neyman",
 ]
 
 

@@ -73,7 +73,9 @@ def mostly_dead(number, completion_ids, **_):
 
 def build(folder="out", kind=GRPOTrainer, rewards=(graded, large), rows=ROWS, own=None, **options):
     args = trl.GRPOConfig(folder, **USUAL | options)
-    return kind(MODEL, list(rewards), args, rows, ROWS.select([0]), TOKENIZER, **own or {})
+    in_groups = {"allocation": Settings(policy="neyman", budget=Rollouts(rollouts=4), max_rollouts=16)}
+    own = (in_groups if kind is GRPOTrainer else {}) | (own or {})
+    return kind(MODEL, list(rewards), args, rows, ROWS.select([0]), TOKENIZER, **own)
 
 
 def assert_same(ours, plain) -> None:
@@ -117,7 +119,7 @@ TABLE = [
 def test_two_groups_for_every_prompt_train_like_plain_trl_with_groups_of_twice_the_size(options) -> None:
     options = dict(options)
     resume, trained = options.pop("resume", None), []
-    ours = {"own": {"allocation": Settings(policy="uniform", **FOUR)}}
+    ours = {"own": {"allocation": Settings(**FOUR | {"policy": "uniform"})}}
     for folder, given in (("ours", ours), ("plain", {"kind": trl.GRPOTrainer, "num_generations": 4})):
         if resume:
             build(folder, **given, **options).train()
@@ -126,6 +128,13 @@ def test_two_groups_for_every_prompt_train_like_plain_trl_with_groups_of_twice_t
     assert_same(*trained)
     assert any(entry.get("grad_norm") for entry in trained[0].state.log_history)
     assert {path.name for path in Path("ours").iterdir()} == {path.name for path in Path("plain").iterdir()}
+
+
+def test_the_default_continues_from_a_checkpoint_of_another_policy() -> None:
+    build(**EPOCHS).train()
+    resumed = build(max_steps=4, own={"allocation": None})
+    resumed.train("out/checkpoint-2")
+    assert resumed._groups.allocator.committed_steps > 2
 
 
 def test_a_resumed_run_allocates_like_one_that_went_on() -> None:
@@ -208,6 +217,7 @@ RAFT = {"allocation": Settings(coefficient="raft", **FOUR)}
         ({"own": RAFT, "scale_rewards": "batch"}, "scale_rewards"),
         ({"own": RAFT, "multi_objective_aggregation": "normalize_then_sum"}, "multi_objective_aggregation"),
         ({"own": {"allocation": Settings(steps=1, **FOUR)}}, "allocation.steps"),
+        ({"own": {"allocation": Settings(**FOUR | {"policy": "cochran"})}}, "how many prompts share a step"),
         ({"own": {"allocation": "adaptiv"}}, "allocation = 'adaptiv', expected"),
         ({"own": {"success": "grade"}}, "success = 'grade' must name exactly one part of the reward: graded, large"),
     ],
@@ -220,7 +230,8 @@ def test_what_cannot_work_is_refused_by_name(options, named: str) -> None:
 def test_args_may_be_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("transformers.training_args.is_torch_bf16_gpu_available", lambda: True)  # TRL's default
     made = GRPOTrainer(MODEL, graded, train_dataset=ROWS.repeat(2), processing_class=TOKENIZER)
-    assert (made.args.output_dir, made.args.num_generations, made.args.generation_batch_size) == ("model-GRPO", 4, 64)
+    assert (made.args.output_dir, made.args.num_generations, made.args.generation_batch_size) == ("model-GRPO", 8, 64)
+    assert made._settings.policy == "adaptive"
 
 
 def shaped(wrong: float, right: float):

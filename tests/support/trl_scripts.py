@@ -206,7 +206,7 @@ def test_a_loader_with_other_batches_is_refused() -> None:
     made.get_train_dataloader = lambda: DataLoader(NUMBERED, 16, collate_fn=list)
     made.train()
     assert [len(batch) for batch in reward.batches] == [16] * 13  # the last one is filled up
-    made = trainer(Noted(), own={})
+    made = trainer(Noted(), own={"allocation": Settings(policy="neyman")})
     made.get_train_dataloader = lambda: DataLoader(NUMBERED, 16, collate_fn=list)
     with pytest.raises(ValueError, match="has delivered 16 groups of equal rows in a batch, expected 2 groups of 8"):
         made.train()
