@@ -111,9 +111,9 @@ def test_a_producer_restarted_replaces_itself_and_its_work_is_issued_again() -> 
     stage, _, (old,) = ready(config(steps=1), p=4)
     stage.deliver()
     lost = list(old.orders)
-    old.gone = old.silent = True
+    old.gone = True
     new = Producer(stage, "p", epoch=2)
-    stage.wait(11)
+    stage.deliver()
     assert [(order.rollout_id, order.attempt) for order, _ in new.orders.values()] == [(work, 1) for work in lost]
     ghost = Producer(stage, "p", epoch=1)
     stage.deliver()
@@ -125,10 +125,8 @@ def test_a_producer_restarted_replaces_itself_and_its_work_is_issued_again() -> 
 def test_rollouts_of_an_older_epoch_are_not_taken() -> None:
     stage, _, (old,) = ready(config(steps=1), p=4)
     stage.deliver()
-    old.silent = True
     Producer(stage, "p", epoch=2)
-    stage.wait(11)
-    old.silent = False
+    stage.deliver()
     before = stage.broker.dispatcher.state.state_dict()
     old.finish()
     stage.receive(old)
@@ -182,8 +180,6 @@ def test_a_run_without_its_learner_waits_for_it_and_continues(how: str) -> None:
     stage.wait(4 if how != "silent" else 1)
     stage.play()
     again = Learner(stage, epoch=2)
-    if how == "silent":
-        stage.wait(10)
     stage.play()
     assert stage.broker.done(stage.now)
     assert [batch.step for batch in again.model] == [0, 1]

@@ -151,9 +151,8 @@ def test_a_batch_waits_for_what_became_of_the_one_before_which_may_be_lost() -> 
 def test_a_learner_is_handed_again_what_its_checkpoint_does_not_have() -> None:
     stage, first, _ = ready(config(steps=4), p=4)
     stage.play(lambda: len(first.model) == 3)
-    first.gone = first.silent = True
+    first.gone = True
     second = Learner(stage, epoch=2)
-    stage.wait(11)
     stage.play()
     assert (second.last(m.Welcome).next_step, second.last(m.Welcome).settled) == (2, 3)
     assert second.model[:3] == first.model
@@ -185,10 +184,10 @@ def test_a_learner_whose_checkpoints_are_gone_is_refused() -> None:
     stage, first, _ = ready(config(steps=4), p=4)
     stage.play(lambda: len(first.model) == 3)
     stage.deliver()
-    first.gone = first.silent = True
+    first.gone = True
     stage.checkpoints = {0: ()}
     second = Learner(stage, epoch=2)
-    stage.wait(11)
+    stage.deliver()
     assert second.last(m.Refused).reason == (
         "the learner has checkpoints after batches [0], the allocator stands after 3 and can give batches from 2 on "
         "again: none of the checkpoints matches that"

@@ -80,7 +80,7 @@ def large_run(second: int) -> Status:
     return status(
         run="qwen2.5-math-7b-" * 9, step=12_345, steps=100_000, version=12_345, seconds=9e5 + second, last_step=last,
         rollouts=123_456_789 + 1234 * second, expired=12_345, duplicates=123, refused=1234, spool_waiting=1234,
-        spool_bytes=1020 << 20, accuracy=tuple((100 * i, i / 200) for i in range(120)),
+        pace_s=73.0, spool_bytes=1020 << 20, accuracy=tuple((100 * i, i / 200) for i in range(120)),
         tokens={"generated": 10**12 + 1_234_567 * second, "trained": 10**12 - 999_999, "zero_signal": 999_999},
         peers=(peer("producer", name, version=12_345, versions_behind=12, in_flight=10_240, joined_s=9e5),),
         waits=(Wait(who=f"producer {name}", what="work " * 40, seconds=4000),),
@@ -268,7 +268,7 @@ async def serve(allocator: ScriptedAllocator) -> None:
             case Hello():
                 allocator.answer(WELCOME)
             case StatusRequest():
-                allocator.answer(status(step=step))
+                allocator.answer(status(pace_s=7.4, step=step))
                 step += 1
             case message:
                 raise AssertionError(f"an observer sent {message}")

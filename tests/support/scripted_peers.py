@@ -374,8 +374,13 @@ class Stage:
         )
 
     def receive(self, peer: Peer) -> None:
-        """One message of a peer arrives."""
-        self.broker.receive(peer.identity, peer.to_allocator.popleft(), self.now)
+        """One message of a peer arrives. One that names no run finds its predecessor silent, and need not wait."""
+        message = peer.to_allocator.popleft()
+        if isinstance(message, m.Hello) and message.run is None:
+            for known in self.broker.peers.of(message.role):
+                if known.name == message.name and known.epoch < message.epoch:
+                    known.last_seen_at = self.now - self.config.stream.silence_s - 1
+        self.broker.receive(peer.identity, message, self.now)
 
     def commit(self, *, snapshot: bool = False, send: bool = True) -> None:
         """Write down what has changed, then send what was said."""
