@@ -39,7 +39,7 @@ LIVES = ("tests/end_to_end/test_installed_families.py", "tests/test_private_name
 FAMILIES = (
     *(*LIVES, "tests/end_to_end/test_matrix.py"),
     *("tests/models/test_adapters.py", "tests/models/test_families.py", "tests/data/test_data_forms.py"),
-    *("tests/compat/test_stored_runs.py", "tests/wire/test_wire.py"),
+    *("tests/migrate/test_stored_runs.py", "tests/wire/test_wire.py"),
 )
 OF_OTHER_EXTRAS = "environment or agent or tools or qlora or adamw_8bit"
 SHORT = f"(train_resume_reload and not ({OF_OTHER_EXTRAS})) or not test_matrix.py"

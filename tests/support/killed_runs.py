@@ -95,7 +95,7 @@ def killed(name, config=None):
         stage.deliver()
     saved = stage.disk.load()
     stored = {"config": msgspec.json.encode(config), "labelled": labelled}
-    state = (stage.broker.dispatcher if hasattr(stage.broker, "dispatcher") else stage.broker.work).state
+    state = (stage.broker.dispatcher if hasattr(stage.broker, "dispatcher") else stage.broker.rollout_id).state
     return stored | {"snapshot": saved.snapshot, "journal": saved.journal, **counts(state)}
 
 

@@ -134,7 +134,7 @@ def weight_change(
     raw = {
         "model": {"path": str(folder), "dtype": dtype},
         "data": {"train": "-", "solution_column": "solution", "images": bool(images)},
-        "run": {"dir": str(folder), "methods": list(methods)},
+        "run": {"dir": str(folder), "methods": list(methods), "recipe": ""},
         "sampling": {"max_tokens": MAX_TOKENS},
         "allocation": {"coefficient": "raft" if learner.get("advantage") == "raft" else "rloo"},
         "learner": keys | {"measure_every": 0, "micro_batch_tokens": 128} | learner,
