@@ -93,7 +93,7 @@ class Dispatcher:
         self.tally = Tally()
         self._missing = MissingVerdicts()
         self._incoming = IncomingRollouts(config, self.state, self._missing)
-        self._outgoing = OutgoingMessages(config, prompts, self.state)
+        self._outgoing = OutgoingMessages(prompts, self.state)
         allocation = config.allocation
         self.costs = CostMeter(overlap=allocation.max_lag > 0, prompt_token_cost=allocation.prompt_token_cost)
         self._changes = Changes()

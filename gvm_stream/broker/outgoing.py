@@ -18,7 +18,6 @@ from gvm_stream.allocator.types import (
 from gvm_stream.broker.evaluation import GREEDY
 from gvm_stream.broker.run_length import epochs_before, scored_at
 from gvm_stream.broker.run_state import RunState
-from gvm_stream.config import Config
 from gvm_stream.data.prompts import Prompt, PromptSet
 from gvm_stream.reward_signal import RewardScale
 from gvm_stream.sample import Int32, is_evaluation
@@ -26,8 +25,8 @@ from gvm_stream.wire import messages as m
 
 
 class OutgoingMessages:
-    def __init__(self, config: Config, prompts: PromptSet, state: RunState) -> None:
-        self._config, self._state = config, state
+    def __init__(self, prompts: PromptSet, state: RunState) -> None:
+        self._state = state
         self._prompts = {prompt.id: prompt for prompt in (*prompts.train, *prompts.heldout)}
 
     def orders(self, items: Sequence[WorkItem]) -> tuple[m.WorkOrder, ...]:

@@ -69,11 +69,10 @@ def test_no_block_and_no_command_in_the_text_lacks_a_test() -> None:
 
 def test_the_line_for_trl_is_that_of_the_example_which_is_trained() -> None:
     ((extra, name, module),) = re.findall(r"extra\s`(\w+)`,\sand\simport\s`(\w+)`\sfrom\s`([\w.]+)`", README)
-    (argument,) = re.findall(r"`(allocation=.*?)`", README)
     example = (ROOT / "examples/trl_grpo.py").read_text()
     assert f"pip install -e '.[{extra}]'" in example
     assert f"from {module} import {name} " in example
-    assert re.search(rf"= {name}\(\n( {{8}}.*\n)* +{re.escape(argument)},", example)
+    assert (f"= {name}(" in example, "allocation=" in example) == (True, False)
 
 
 def test_the_first_commands_are_make_run_and_make_test() -> None:
