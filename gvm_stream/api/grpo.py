@@ -189,7 +189,7 @@ class GrpoTranslation:
         if a.generation_batch_size and a.steps_per_generation:
             self._findings.refuse("generation_batch_size and steps_per_generation exclude each other, as in TRL")
         sampled = a.generation_batch_size or sampled
-        if not isinstance(group, int | float) or not 0 < group < math.inf or "allocation.prompts_per_step" in self._own:
+        if not 0 < group < math.inf or "allocation.prompts_per_step" in self._own:
             for name in filter(self._any, BATCH):
                 self._findings.ignore(name, "allocation.prompts_per_step is given as well")
             return

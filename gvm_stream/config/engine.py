@@ -28,11 +28,11 @@ def best_engine(*, tiny: bool, spares_gpu: bool) -> tuple[str, str]:
     return "transformers", "vLLM, which is faster on a GPU and for long responses, is not installed"
 
 
-def prefers_vllm(config: Config) -> bool:
-    """Return whether vLLM is the best engine here. The model is not loaded: its files tell whether it is tiny."""
+def host_engine(config: Config) -> str:
+    """Return the best engine on this host. The model is not loaded: its files tell whether it is tiny."""
     on_cpu = config.producer.device == "cpu"
     if config.model.quantization or (on_cpu and config.sampling.max_tokens <= TRANSFORMERS_MAX_TOKENS):
-        return False
+        return "transformers"
     folder = Path(config.model.path)
     tiny = os.path.isdir(folder) and sum(file.stat().st_size for file in folder.glob("model*.safetensors")) < 4 * TINY
-    return best_engine(tiny=tiny, spares_gpu=on_cpu and available_device() != "cpu")[0] == "vllm"
+    return best_engine(tiny=tiny, spares_gpu=on_cpu and available_device() != "cpu")[0]

@@ -19,7 +19,7 @@ import msgspec
 from gvm_stream.config import Config
 from gvm_stream.config.credentials import referenced, require_no_secrets
 from gvm_stream.config.dotted_keys import OF_NEW_RUN, dotted, implied_keys, merged, nested, values_of
-from gvm_stream.config.engine import ENGINE, prefers_vllm
+from gvm_stream.config.engine import ENGINE, host_engine
 from gvm_stream.config.error_messages import MAX_UNKNOWN, not_finite, unknown_keys, validation_message
 from gvm_stream.config.limits import MAX_BYTES, TOO_DEEP, check_limits, from_toml
 from gvm_stream.config.origins import KeyOrigin, Origins, read_origins, write_origins
@@ -95,16 +95,19 @@ def resolve_config(path: str | os.PathLike[str], overrides: AnyOverrides = ()) -
         origins |= dict.fromkeys(with_options(typed), KeyOrigin.OVERRIDE)
         origins |= {ENGINE: KeyOrigin.HOST} if origins[ENGINE] is KeyOrigin.DEFAULT else {}
 
-    def parsed(keys: dict[str, Any]) -> Config:
-        return _resolve_paths(
-            parse_config(merged(raw, nested(keys)), str(path), given, with_recipe=not of_run), path.parent
-        )
+    def parsed(tables: dict[str, Any]) -> Config:
+        return _resolve_paths(parse_config(tables, str(path), given, with_recipe=not of_run), path.parent)
 
-    of_host = origins.get(ENGINE) is KeyOrigin.HOST
-    config = parsed({ENGINE: "transformers"} if of_host else {})
-    if of_host and prefers_vllm(config):
-        with suppress(ConfigError):  # a key that vLLM cannot work with
-            config = parsed({ENGINE: "vllm"})
+    config = parsed(raw)
+    # `gvm-stream run` has fitted the devices and the engine of its processes to the machine.
+    fitted = of_run and "producer.device" not in config.by_host
+    if (
+        origins.get(ENGINE) is KeyOrigin.HOST
+        and not fitted
+        and (engine := host_engine(config)) != config.producer.engine
+    ):
+        with suppress(ConfigError):  # a key that this engine cannot work with
+            config = parsed(merged(raw, nested({ENGINE: engine})))
     if len(written(config)) > MAX_BYTES:
         raise ConfigError(f"{path} with its overrides and chat template is larger than {MAX_BYTES >> 20} MiB as JSON")
     if "run.recipe" in typed and config.run.recipe != values.get("run.recipe"):
