@@ -26,7 +26,7 @@ from gvm_stream.config.origins import KeyOrigin, Origins, read_origins, write_or
 from gvm_stream.config.overrides import AnyOverrides, Overrides
 from gvm_stream.config.printing import shortened, toml_value
 from gvm_stream.config.recipes import DEFAULT_RECIPE, check_recipe, recipe_keys
-from gvm_stream.config.resolve import METHOD, origins_of, resume, stored_method, with_options
+from gvm_stream.config.resolve import KEPT, kept_keys, origins_of, resume, with_options
 from gvm_stream.config.sizes import check_batch_size, check_sizes
 from gvm_stream.config.verifier import with_function_files
 from gvm_stream.errors import ConfigError
@@ -118,18 +118,17 @@ def resolve_config(path: str | os.PathLike[str], overrides: AnyOverrides = ()) -
 
 def resolve_joining(path: Path, overrides: AnyOverrides = ()) -> Resolved:
     """Return `resolve_config` for a process that continues the run in its `run.dir`. What a file leaves open of the
-    method stays as that run has it."""
+    method, the precision and the devices stays as that run has it."""
     resolved, given = resolve_config(path, overrides), Overrides.of(overrides)
     file = Path(resolved.config.run.dir, "config.json")
     if path.suffix != ".toml" or not (os.path.isfile(file) and is_of_run(raw := _read(file))):
         return resolved
-    stored, now = with_options(dotted(migrated(raw, file))), with_options(values_of(resolved.config))
-    kept = stored_method(stored, read_origins(file.parent, stored), with_options(dotted(given.apply(_read(path)))))
-    if all(now.get(key) == value for key, value in kept.items()):
+    stored, values = with_options(dotted(migrated(raw, file))), with_options(values_for_all_hosts(resolved.config))
+    kept = kept_keys(stored, read_origins(file.parent, stored), with_options(dotted(given.apply(_read(path)))))
+    if all(values.get(key) == value for key, value in kept.items()):
         return resolved
     origins = resolved.origins
-    left_open = {key for key, origin in origins.items() if key.startswith(METHOD) and not origin.is_given}
-    values = with_options(values_for_all_hosts(resolved.config))
+    left_open = {key for key, origin in origins.items() if key.startswith(KEPT) and not origin.is_given}
     own = {key: value for key, value in values.items() if key not in left_open}
     config = parse_config(nested(own | kept), str(path), with_recipe=False)
     return Resolved(config, origins | dict.fromkeys(kept.keys() - own.keys(), KeyOrigin.DEFAULT))

@@ -59,12 +59,12 @@ def departure(values: Mapping[str, Any]) -> str:
     if values.get("run.recipe") not in NAMES or values["allocation.policy"] == "adaptive":
         return ""
     causes = _keys_against_rule(values)
-    chosen = ("allocation.policy", "allocation.coefficient", GROUP, "learner.advantage", "learner.loss")
+    chosen = ("allocation.policy", "allocation.coefficient", GROUP)
 
     def listed(keys: list[str]) -> str:
         return ", ".join(f"{key} = {json.dumps(values[key])}" for key in keys)
 
-    others = listed([key for key in chosen if key in values and key not in causes])
+    others = listed([key for key in chosen if values.get(key, KEYS[key]) != KEYS[key] and key not in causes])
     cause = f", which does not work with {listed(causes)}" * bool(causes)
     return f"{others} in place of the adaptive rule{cause}"
 

@@ -26,6 +26,8 @@ METHOD = (
     *("learner.max_grad_norm", "eval.greedy"),
 )
 """Prefixes of the keys that say how a run learns, and not how it fits on a machine."""
+KEPT = (*METHOD, *OF_HOST)
+"""Prefixes of the keys that a run keeps if it is continued with a file that leaves them out."""
 BY_LENGTH = (
     "allocation.options.cost_power",
     *(f"learner.advantage_options.{name}" for name in ("threshold", "replay")),
@@ -75,14 +77,14 @@ def resume(stored: Keys, recorded: Origins, overrides: Overrides) -> tuple[dict[
     return merged(nested(left_open), raw), origins_of(given, KeyOrigin.OVERRIDE) | kept
 
 
-def stored_method(stored: Keys, recorded: Origins, given: Keys) -> Keys:
-    """Return the recipe of a stored run, and its keys of the method that a file with the `given` ones leaves open."""
+def kept_keys(stored: Keys, recorded: Origins, given: Keys) -> Keys:
+    """Return the recipe of a stored run, and its keys in `KEPT` that a file with the `given` ones leaves open."""
     last = {
         key: value for key, value in stored.items() if (recorded[key].is_given if key in recorded else key in given)
     }
     recipe = _recipe(stored, given)
     values = _continued(stored, last | _recipe(stored), given | recipe)
-    return {key: value for key, value in values.items() if key.startswith(METHOD) and key not in given} | recipe
+    return {key: value for key, value in values.items() if key.startswith(KEPT) and key not in given} | recipe
 
 
 def _recipe(stored: Keys, given: Keys | None = None) -> Keys:

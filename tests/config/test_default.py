@@ -49,8 +49,8 @@ def test_a_key_against_the_rule_changes_only_the_allocation_and_is_named(file):
     usual, values = values_of(load_config(file)), values_of(load_config(file, {"learner.advantage": "grpo"}))
     assert {key for key in values if values[key] != usual[key] and "allocation" not in key} == {"learner.advantage"}
     assert departure(values) == (
-        'allocation.policy = "elimination", allocation.coefficient = "rloo", allocation.rollouts_per_prompt = 4.0, '
-        'learner.loss = "ppo_clip" in place of the adaptive rule, which does not work with learner.advantage = "grpo"'
+        'allocation.policy = "elimination", allocation.rollouts_per_prompt = 4.0 in place of the adaptive rule, '
+        'which does not work with learner.advantage = "grpo"'
     )
 
 

@@ -11,8 +11,8 @@ import pytest
 
 from gvm_stream.broker.resuming import read_config
 from gvm_stream.config.dotted_keys import dotted, values_of
-from gvm_stream.config.file import load_config, resolve_config, resolve_joining, written
-from gvm_stream.config.resolve import METHOD
+from gvm_stream.config.file import load_config, resolve_config, resolve_joining, values_for_all_hosts, written
+from gvm_stream.config.resolve import KEPT
 from gvm_stream.errors import ConfigError
 from tests.support import ROOT
 
@@ -50,8 +50,8 @@ def test_a_resume_changes_only_the_key_that_it_names_also_the_second_time(stored
 def test_the_file_that_began_a_run_continues_it_with_the_same_method(stored, tmp_path, change):
     recipe = 'run.recipe = "recommended"' * bool(stored["run.recipe"])
     (file := tmp_path / "run.toml").write_text(f'model.path = "m"\ndata.train = "d"\nrun.dir = "{tmp_path}"\n{recipe}')
-    method = {key: value for key, value in stored.items() if key.startswith((*METHOD, "run.recipe"))}
-    assert values_of(resolve_joining(file, change).config).items() >= (method | change).items()
+    method = {key: value for key, value in stored.items() if key.startswith((*KEPT, "run.recipe"))}
+    assert values_for_all_hosts(resolve_joining(file, change).config).items() >= (method | change).items()
 
 
 def test_the_file_of_a_newer_version_is_refused(tmp_path):
