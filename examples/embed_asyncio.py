@@ -1,6 +1,6 @@
 """Uses the allocator in an asyncio program: python examples/embed_asyncio.py
 
-Rollouts end in any order. Those that crash are repeated, and those that their group no longer needs are cancelled.
+Rollouts end in any order. Those that crash are repeated.
 The training step blocks the event loop, which no deadline holds against a rollout.
 """
 

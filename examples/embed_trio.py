@@ -1,6 +1,6 @@
 """Uses the allocator in a trio program: python examples/embed_trio.py
 
-Rollouts end in any order. Those that crash are repeated, and those that their group no longer needs are cancelled.
+Rollouts end in any order. Those that crash are repeated.
 The training step runs in a thread, so the next batch is sampled at the same time.
 """
 

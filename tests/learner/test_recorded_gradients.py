@@ -95,6 +95,7 @@ def figures_of(case, models):
     learner |= {"max_grad_norm": 1e6, "teacher": str(models / "teacher") if "teacher" in learner else ""}
     path = models / ("experts" if learner.get("loss") == "rspo" else "policy")
     raw = {
+        "run": {"recipe": ""},
         "model": {"path": str(path)},
         "data": {"train": "-", "solution_column": "solution"},
         "sampling": {"max_tokens": MAX_TOKENS},
