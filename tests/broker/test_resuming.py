@@ -39,7 +39,7 @@ def run(tmp_path):
 
 def changed(*overrides):
     raw = {"run": {"steps": 10, "dir": "runs/old"}, "model": {"path": "/gone/model"}, "data": {"train": "sums.jsonl"}}
-    for override in overrides:
+    for override in ('run.recipe=""', "learner.lr=1e-6", *overrides):
         apply_override(raw, override)
     return parse_config(raw, "run.toml")
 

@@ -187,7 +187,7 @@ def test_links_in_source_alerts_and_dashboards_lead_to_a_page_and_anchor(folder:
     ("check", "text"),
     [
         (configurations, "```toml\n[learner]\nrate = 1\n```"),
-        (configurations, "```toml\n[allocation]\nrollouts_per_prompt = 1\n```"),
+        (configurations, "```toml\n[allocation]\nrollouts_per_prompt = 0\n```"),
         (configurations, "```toml\n[learner\n```"),
         (commands, "`gvm-stream train`"),
         (commands, "`gvm-stream status --jsn`"),
