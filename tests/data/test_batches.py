@@ -22,7 +22,7 @@ PROMPTS = [
     [{"role": "user", "content": [{"type": "text", "text": "4"}]}],
     [{"role": "user", "content": "5", "name": "6"}],
 ]
-REFUSING = "{{ raise_exception('no') if '8' in messages[-1].content else messages[-1].content }}="
+REFUSING = "{{ raise_exception('no') if '8-8' in messages[-1].content else messages[-1].content }}="
 
 
 @pytest.fixture
