@@ -243,7 +243,7 @@ def write_config(row: Row, folder: Path) -> Path:
     # As many models have it: transformers loads a temperature without do_sample, and refuses to save it.
     (model / "generation_config.json").write_text(json.dumps({"eos_token_id": END_TOKENS, "temperature": 0.6}))
     config = {
-        "run": {"dir": str(folder / "run"), "steps": 1000},
+        "run": {"dir": str(folder / "run"), "steps": 1000, "recipe": ""},
         "model": {"path": str(model), "dtype": row.dtype},
         "data": {"max_prompt_tokens": 32},
         "sampling": {"max_tokens": 40, "temperature": 0.8},
@@ -284,7 +284,7 @@ def write_config(row: Row, folder: Path) -> Path:
     if row.policy == "adaptive":
         config["allocation"] = {"prompts_per_step": 8, "max_lag": 0}
     if row.policy in ("seconds", "adaptive"):
-        config["run"]["recipe"] = "recommended"
+        config["run"]["recipe"] = "recommended" if row.policy == "adaptive" else "recommended-4"
         config["learner"]["mini_batches"] = 1  # in a second step, log-probs differ from the engine's
     if row.extra == "budget":
         config["run"]["recipe"] = "grpo"
