@@ -119,7 +119,7 @@ def test_an_extended_run_with_other_settings_keeps_its_evaluations(tmp_path):
     [
         ({"eval.temperature": 0.7}, {"eval.greedy": False}),
         ({"learner.lr": 1e-6}, {}),
-        ({"allocation.rollouts_per_prompt": 8}, {"allocation.prompts_per_step": 8}),
+        ({"allocation.rollouts_per_prompt": 8}, {}),
         ({"learner.advantage": "grpo"}, {"learner.advantage_options": {}}),
         ({"learner.mini_batches": 16}, {}),
     ],
