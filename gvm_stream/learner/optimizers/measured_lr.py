@@ -1,8 +1,8 @@
 """The peak learning rate of `learner.lr = "auto"`: one bounded controller.
 
 The KL of an update grows with the square of its rate, so each measurement tells which rate would meet the target. The
-peak moves towards the median of these rates, quickly downwards and slowly upwards. If the last five are far from that
-median, they alone count.
+peak moves towards the median of these rates, in which older ones count less. It moves quickly downwards and slowly
+upwards. If the last five are far from that median, they alone count.
 """
 
 from __future__ import annotations
@@ -12,13 +12,18 @@ from statistics import median_low
 from typing import NamedTuple
 
 import msgspec
+import numpy as np
 
 from gvm_stream.learner.optimizers.lr_bounds import RateBounds
 
 MEMORY, WINDOW = 25, 5
 """Number of measurements that are kept, and number of the last ones that can overrule them."""
+DECAY = 0.9
+"""Weight of a measurement relative to the next one. Four outweigh the first five, but two never do."""
 EVERY = 20
 """Number of batches between measurements while all are as expected."""
+DOUBTFUL = 2.0
+"""Factor between a measurement and the peak from which the next batch is measured too."""
 FAR = 3.0
 """Factor from which two rates are far apart, and the greatest by which a measurement lowers the peak."""
 RISE, SEARCH = 1.3, 30.0
@@ -88,11 +93,13 @@ class MeasuredRate:
         rates = [*state.fitting, fitting][-MEMORY:]
         if state.fitting or moved.kl > moved.error:  # lower bounds would only hold the search back
             state.fitting = rates
-        usual, recent = median_low(rates), median_low(rates[-WINDOW:])
+        usual, recent = _median_by_age(rates), median_low(rates[-WINDOW:])
         wanted = usual if _is_near(recent, usual) else recent
         state.peak = min(max(wanted, before / FAR), before * (SEARCH if state.searching else RISE))
         state.due = max(0, state.due - 1) if _is_near(fitting, before) else WINDOW
         state.searching &= state.due > 0
+        if not _is_near(fitting, state.peak, DOUBTFUL):
+            state.due = max(state.due, 1)
         if not state.searching and state.peak <= before / FAR:
             state.warning = (
                 f"the measured learning rate falls from {before:.2g} to {state.peak:.2g}, before its schedule: updates "
@@ -113,5 +120,11 @@ class MeasuredRate:
         return min(max(fitting, min(bounds.low, FAR * fitting)), bounds.high)
 
 
-def _is_near(rate: float, other: float) -> bool:
-    return other / FAR < rate < other * FAR
+def _median_by_age(rates: list[float]) -> float:
+    """Return the weighted median of these rates, of which the last is the newest."""
+    weights = DECAY ** np.arange(len(rates))[::-1]
+    return float(np.quantile(rates, 0.5, weights=weights, method="inverted_cdf"))
+
+
+def _is_near(rate: float, other: float, factor: float = FAR) -> bool:
+    return other / factor < rate < other * factor
