@@ -58,6 +58,9 @@ class SecondAdaptivePlanner(AdaptivePlanner):
         signal = np.minimum(stats.posterior.reward_variance() + (stats.grades.within if stats.grades else 0), 0.25)
         return float(np.average(preferences, weights=signal) / np.average(preferences, weights=stats.cost))
 
+    def _runs_short(self, odds: Floats, places: int) -> bool:
+        return False
+
     @property
     def _slack(self) -> float:
         return 0.0

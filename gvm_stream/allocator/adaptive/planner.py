@@ -3,6 +3,7 @@
 1. Take the next prompts of the epoch as candidates, and estimate the gradient variance V and the cost c of each.
 2. Choose the scale, and with it the rollouts n = scale * sqrt(V / c) of each candidate and the number of prompts.
 3. Draw the prompts in proportion to curriculum weight * min(n, 1). Importance weights undo the second factor.
+   If the preferred prompts run short, they get larger groups (`short_pool.py`).
 4. Give each prompt a `TargetRule`, which stops its sampling. That of a control group has a fixed size.
 5. Give it a `Subsampling` too, if training costs time.
 """
@@ -35,6 +36,7 @@ from gvm_stream.allocator.adaptive.rule import (
     TargetProgress,
     TargetRule,
 )
+from gvm_stream.allocator.adaptive.short_pool import different_prompts, runs_short, size_factors
 from gvm_stream.allocator.adaptive.subsampling import Subsampling, WorkSums
 from gvm_stream.allocator.adaptive.variance import PromptEvidence, predicted_variance
 from gvm_stream.allocator.arrays import Bools, Floats, Ints
@@ -102,7 +104,8 @@ class AdaptivePlanner(GroupPlanner):
             return []
         stats = self.prompt_stats(positions, version, self._rng(step, SELECTION_STREAM, len(exclude)), step)
         strata, shares = prompts.strata.of(positions)
-        groups = self.plan_groups(stats, strata, partial(self.draw_by, stats=stats, strata=strata, shares=shares))
+        draw = partial(self.draw_by, stats=stats, strata=strata, shares=shares)
+        groups = self.plan_groups(stats, strata, draw, may_shrink=self.capabilities.sets_prompt_count)
         if self.exact_total:
             groups = affordable(groups, *self.exact_total, stats.max_rollouts, stats.rng)
             return with_total(groups, *self.exact_total, (stats.min_rollouts, stats.max_rollouts), stats.rng)
@@ -120,18 +123,33 @@ class AdaptivePlanner(GroupPlanner):
         self.draw.count_skipped(drawn, states[:offered], stats.cost[:offered])
 
     def plan_groups(
-        self, stats: PromptStats, strata: Ints, draw: Callable[[Floats, int, float], Selection], *, skips: bool = True
+        self,
+        stats: PromptStats,
+        strata: Ints,
+        draw: Callable[[Floats, int, float], Selection],
+        *,
+        skips: bool = True,
+        may_shrink: bool = False,
     ) -> list[PlannedGroup]:
         """Return the groups of the candidates that `draw` takes, given their odds, the number that the rule wants, and
-        the share of controls. Without `skips`, sizes and weights are those of a batch with every candidate."""
+        the share of controls. Without `skips`, sizes and weights are those of a batch with every candidate. With
+        `may_shrink`, the batch has fewer prompts if the preferred ones run short."""
         evidence, levels, lacking = self.evidence(stats), self.reward_levels(), self._lacking(stats.prompts)
         candidates = self.candidates(stats, evidence, strata)
         candidates = candidates if skips else candidates._replace(strength=0.0, max_weight=1.0)
         scale, count = self._scale_and_count(forecast := candidates.forecast(), stats)
         keep_probs, curriculum = candidates.keep_probs(scale), candidates.curriculum
         control_share = self.shadow_share * (skips and stats.max_rollouts > 1)
-        drawn = draw(curriculum * keep_probs, count, control_share)
-        control_size = max(forecast.at(scale)[0] if self.capabilities.sets_prompt_count else self.control_rollouts, 2)
+        odds, mean_size = curriculum * keep_probs, forecast.at(scale)[0]
+        places = min(count, len(odds))
+        if shrinks := may_shrink and self._runs_short(odds, places):
+            count = max(different_prompts(odds, places), self._fewest_prompts(stats))
+        drawn = draw(odds, count, control_share)
+        places = places if shrinks else len(drawn.indices)
+        growth = np.ones(len(drawn.indices))
+        if shrinks or (skips and self._runs_short(odds, places - drawn.shadows)):
+            growth = size_factors(candidates, scale, drawn, total=places * mean_size)
+        control_size = max(mean_size if self.capabilities.sets_prompt_count else self.control_rollouts, 2)
         rounds, between_prompts = self.capabilities.design == "sequential", self.policy.between_prompts(stats)
         groups, ratios, slopes = [], norm_ratios(stats).tolist(), self.feedback.model.slopes
         time, prompt_tokens = self._time(stats), self.estimates.prompt_tokens(stats.prompts)
@@ -141,8 +159,11 @@ class AdaptivePlanner(GroupPlanner):
             known, weight, offset = evidence[i], float(stats.weight[i]), -stats.rng.random()
             importance = 1.0 if place < drawn.shadows else float(curriculum[i]) / sampling_prob
             control = place < drawn.shadows or stats.rng.random() < control_share * self.capabilities.curriculum
-            fewest = math.ceil(control_size + offset) if control else int(candidates.min_rollouts[i])
-            own_scale, most = scale * weight / float(keep_probs[i]), fewest if control else stats.max_rollouts
+            own_scale = scale * weight / float(keep_probs[i]) * float(growth[place])
+            fewest, most = int(candidates.min_rollouts[i]), stats.max_rollouts
+            if control:
+                size = max(control_size, min(control_size * float(growth[place]), stats.max_rollouts))
+                fewest = most = math.ceil(size + offset)
             gap, binary = (0.0, False) if lacking[i] else (levels.gap, levels.pass_or_fail)
             rewards = levels.failure, gap, ratios[i], binary
             prior = PriorBaseline(known.a, known.b, *rewards, stats.rng.random())
@@ -155,6 +176,13 @@ class AdaptivePlanner(GroupPlanner):
             between = importance**2 * float(between_prompts[i])
             groups.append(PlannedGroup(*required, bool(control), None, between, sampling_prob, rule))
         return groups
+
+    def _runs_short(self, odds: Floats, places: int) -> bool:
+        """Under a given target, the feedback on the variance sets the sizes instead."""
+        return not self.settings.variance_target and runs_short(odds, places)
+
+    def _fewest_prompts(self, stats: PromptStats) -> int:
+        return math.ceil(self.exact_total[0] / stats.max_rollouts) if self.exact_total else 1
 
     def _time(self, stats: PromptStats) -> TimeModel | None:
         if isinstance(given := self.policy.training_cost, str):
@@ -241,8 +269,7 @@ class AdaptivePlanner(GroupPlanner):
         planned = count * settings.budget.rollouts / feedback.overrun
         if self.capabilities.sets_prompt_count:
             scale = forecast.best_scale()
-            fewest = math.ceil(self.exact_total[0] / stats.max_rollouts) if self.exact_total else 1
-            count = feedback.prompts = max(fewest, round(planned / forecast.at(scale)[0]))
+            count = feedback.prompts = max(self._fewest_prompts(stats), round(planned / forecast.at(scale)[0]))
             if count > len(stats.prompts):  # larger groups stand in for further prompts, unless these are solved
                 unsolved = prompt_states(stats.posterior, stats.groups, stats.grades) != SOLVED
                 scale = max(scale, forecast.scale_for_size(unsolved.mean() * planned / len(unsolved)))

@@ -70,7 +70,25 @@ def test_too_few_prompts_fill_the_batch_with_larger_groups(rate):
 @pytest.mark.parametrize("rates", [[1.0] * 8, [0.5, 1.0] * 4])
 def test_solved_prompts_do_not_fill_the_batch(rates):
     pool = Pool(rates, prompts_per_step=64, shadow_uniform=0)
-    assert mean_size(group for group in pool.groups(10) if pool.rate(group) == 1) < 3.5
+    on_solved = sum(len(group.members) for group in pool.groups(10) if pool.rate(group) == 1)
+    assert on_solved / 10 < 3.5 * rates.count(1)
+
+
+@pytest.mark.parametrize(("solved", "mixed", "prompts_per_step"), [(85, 15, 64), (450, 50, 128)])
+def test_mixed_prompts_that_run_short_get_the_rollouts_of_the_batch(solved, mixed, prompts_per_step):
+    pool = Pool([0.99] * solved + [0.5] * mixed, prompts_per_step=prompts_per_step)
+    groups = pool.groups(10, after=30)
+    rollouts = sum(len(group.members) for group in groups)
+    assert rollouts / 10 == pytest.approx(2 * prompts_per_step, rel=0.1)
+    assert sum(len(group.members) for group in groups if pool.rate(group) == 0.5) > 0.85 * rollouts
+
+
+def test_a_given_batch_keeps_its_prompts_and_its_rollouts_when_mixed_prompts_run_short():
+    pool = Pool([0.99] * 85 + [0.5] * 15, prompts_per_step=64, options={"keep_size": True})
+    groups = pool.groups(10, after=30)
+    assert len(groups) == 10 * 64
+    assert mean_size(groups) == pytest.approx(2, rel=0.1)
+    assert mean_size(group for group in groups if pool.rate(group) == 0.5) > 4
 
 
 @pytest.mark.parametrize(("rates", "strength"), [([0.3, 0.5, 0.7] * 32, 0), ([0.5, 0.0, 0.0, 1.0] * 24, 1)])
