@@ -135,7 +135,7 @@ def _parser() -> argparse.ArgumentParser:
         ("doctor", add_doctor_command, True, "check a machine before a run costs money"),
         ("status", add_status_command, True, "print the current state of a run in progress"),
         ("report", add_report_command, False, "write an HTML page about a run"),
-        ("compare", add_compare_command, False, "compare runs: accuracy over tokens and time, with intervals"),
+        ("compare", add_compare_command, True, "compare runs, or a configuration with and without allocation"),
         ("export", add_export_command, True, "write the model of a run for serving"),
         ("rollouts", add_rollouts_command, True, "show prompts of a run with their responses and verdicts"),
         ("prompts", add_prompts_command, False, "list the prompts of a run: active, solved or hopeless"),
@@ -244,11 +244,9 @@ def _run(options: argparse.Namespace, overrides: list[str]) -> int:
         raise ConfigError(
             "give either a configuration file, or --example NAME, or --resume DIR with the directory of a run"
         )
-    from gvm_stream.processes.logs import PlainFormatter
+    from gvm_stream.processes.logs import show_warnings
 
-    handler = logging.StreamHandler()
-    handler.setFormatter(PlainFormatter())
-    logging.basicConfig(level=logging.WARNING, handlers=[handler])
+    show_warnings()
     resume = options.resume or (options.file if options.file and options.file.is_dir() else None)
     resume = resume and run_to_resume(resume, overrides)
     path = resume / "config.json" if resume else options.file or example_file(options.example)

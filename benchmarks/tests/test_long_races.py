@@ -10,10 +10,12 @@ import numpy as np
 import pytest
 
 from benchmarks.quality.long_races import curves, noisy, precision, savings
+from benchmarks.quality.long_races.control import keys_of_control, verdicts
 from benchmarks.quality.long_races.gpu_seconds import rates
-from benchmarks.quality.long_races.results import read, saving
+from benchmarks.quality.long_races.results import read, saving, with_checkpoints
 from benchmarks.quality.long_races.table import ratio
 from benchmarks.quality.long_races.tasks import TASKS
+from benchmarks.quality.long_races.trial import Trial
 
 ROOT = Path(__file__).parents[2]
 RACES = ROOT / "benchmarks/results/savings.jsonl"
@@ -99,4 +101,40 @@ def test_the_manual_has_the_recorded_savings_and_the_rates_of_the_described_gpu(
 def test_checkpoints_stand_for_smaller_budgets_with_their_share_of_the_costs():
     run = {"curve": [[25, 0.4]], "tokens": 100, "seconds": 8, "gpu_seconds": 2, "greedy": 0.5}
     early = {"greedy": 0.4, "tokens": 25, "seconds": 2, "gpu_seconds": 0.5}
-    assert savings.with_checkpoints({1: run}) == [{1: early}, {1: run}]
+    assert with_checkpoints({1: run}) == [{1: early}, {1: run}]
+
+
+def test_the_control_has_the_batch_and_the_learner_of_the_untuned_call(tmp_path):
+    task, trial = TASKS["arithmetic"], Trial.parse("arithmetic 1 9000 control allocation.max_lag=2")
+    rows = [{"prompt": f"{a}+{b}", "answer": str(a + b)} for a in range(10) for b in range(10)]
+    keys = keys_of_control(trial.config(), Path(task.model), rows, tmp_path)
+    expected = {
+        "allocation.policy": "uniform",
+        "allocation.rollouts_per_prompt": 4,
+        "allocation.prompts_per_step": 16,
+        "allocation.max_lag": 2,
+        "learner.loss": "ppo_clip",
+        "learner.mini_batches": 4,
+        "learner.lr": "auto",
+        "learner.schedule": "linear",
+        "run.max_generated_tokens": 9000,
+    }
+    assert {key: keys[key] for key in expected} == expected
+
+
+def test_a_mistyped_arm_does_not_run_as_the_untuned_call():
+    with pytest.raises(ValueError, match="has no known arm"):
+        Trial.parse("arithmetic 1 9000 contorl")
+
+
+@pytest.mark.parametrize(("trained", "answer"), [(500, "Yes"), (4000, "No, it needs more")])
+def test_recorded_runs_get_the_verdicts_of_compare_with_their_trained_tokens(trained, answer, tmp_path):
+    lines = [{"trial": "noisy 1 0 start", "greedy": 0.2}]
+    for seed in (1, 2, 3):
+        run = {"tokens": 1000 + seed, "prompt_tokens": 0, "seconds": 10, "batches": 9, "prompts": 800, "greedy": 0.6}
+        lines.append(run | {"trial": f"noisy {seed} 1000 control", "trained_tokens": 500, "curve": [[500, 0.4]]})
+        lines.append(
+            run | {"trial": f"noisy {seed} 1000 train", "trained_tokens": trained, "curve": [[250, 0.4], [500, 0.6]]}
+        )
+    (results := tmp_path / "results.jsonl").write_text("\n".join(map(json.dumps, lines)))
+    assert f"Does arm 2 need fewer tokens than arm 1? {answer}. " in " ".join(verdicts(read(results)))

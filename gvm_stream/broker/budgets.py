@@ -13,8 +13,13 @@ ALL_DONE = "all batches are done"
 """Why a run has ended after `run.steps`."""
 
 
+def trained_tokens(report: Mapping[str, Any]) -> list[int]:
+    """Return the number of tokens in the learner's passes for each batch. Older reports have 0."""
+    return [row["stats"].get("computed_tokens", 0) for row in report["history"]["steps"]]
+
+
 class Spent(NamedTuple):
-    """Amount used of each budget, in the order of `BUDGETS`."""
+    """What a run has used so far."""
 
     tokens: int
     seconds: float
@@ -23,6 +28,7 @@ class Spent(NamedTuple):
     """Highest held-out score so far, as `heldout_scores.target_score` gives it."""
     judge_calls: int = 0
     judge_tokens: int = 0
+    trained_tokens: int = 0
 
     @classmethod
     def of_report(cls, report: Mapping[str, Any]) -> Spent:
@@ -30,22 +36,27 @@ class Spent(NamedTuple):
         accuracy = target_score(
             [(row["accuracy"], row.get("reward")) for row in evaluations], guessed=success_guessed(report)
         )
-        judge = [report.get("judge", {}).get(name, 0) for name in ("calls", "tokens")]
+        calls, judged = (report.get("judge", {}).get(name, 0) for name in ("calls", "tokens"))
         generated = tokens["generated"] - tokens["evaluation"]
-        return cls(generated, report["seconds"], report.get("epochs", 0.0), accuracy, *judge)
+        trained = sum(trained_tokens(report))
+        return cls(generated, report["seconds"], report.get("epochs", 0.0), accuracy, calls, judged, trained)
+
+    def by_budget(self) -> dict[str, float]:
+        """Return the amount used of each of the `BUDGETS`."""
+        *amounts, trained = self
+        return dict(zip(BUDGETS, (*amounts, self.tokens + trained), strict=True))
 
     def reached(self, run: RunSection) -> str:
         """Return which budget or target is reached, or an empty string."""
-        limits = ((key, getattr(run, key), spent) for key, spent in zip(BUDGETS, self, strict=True))
+        limits = ((key, getattr(run, key), spent) for key, spent in self.by_budget().items())
         return next((f"run.{key} = {limit:.12g} is reached" for key, limit, spent in limits if 0 < limit <= spent), "")
 
     def expected_steps(self, run: RunSection, steps: int, start_s: float = 0.0) -> int:
         """Return after how many batches the run will end at its pace so far, given that it has made `steps`. `start_s`
         is the time that went into its start, and not into batches."""
-        limits = (run.max_generated_tokens, run.max_seconds, run.epochs, 0, run.max_judge_calls, run.max_judge_tokens)
-        ends = [
-            math.ceil(round(steps * (limit - start) / (spent - start), 6))
-            for limit, spent, start in zip(limits, self, (0, start_s, 0, 0, 0, 0), strict=True)
-            if limit and spent > start
-        ]
+        ends = []
+        for key, spent in self.by_budget().items():
+            limit, start = getattr(run, key), start_s if key == "max_seconds" else 0
+            if limit and spent > start and key != "target_accuracy":
+                ends.append(math.ceil(round(steps * (limit - start) / (spent - start), 6)))
         return min([run.steps, *(max(end, steps + 1) for end in ends if steps)])

@@ -37,8 +37,9 @@ def spent(state: RunState, seconds: float, more_groups: int = 0) -> Spent:
     account, groups = state.allocator.account, more_groups + state.record.groups
     tokens = account.generated - account.tokens[Disposition.EVALUATION]
     epochs = groups / max(1, len(state.allocator.prompts.ids))
+    record = state.record
     return Spent(
-        tokens, seconds, epochs, state.record.target_score, state.record.judge_calls, state.record.judge_tokens
+        tokens, seconds, epochs, record.target_score, record.judge_calls, record.judge_tokens, record.trained_tokens
     )
 
 

@@ -43,6 +43,7 @@ STATUSES = {
     },
     "learner": PEER,
     "producer": PEER,
+    "compare": {0: "the comparison was printed, whatever it shows", 130: "interrupted; the same command continues"},
     "doctor": {0: "no check failed", 1: "a check failed"},
     "status": {0: "the state was printed, even that of a failed run", 1: "the allocator does not answer"},
     "verify check": {0: "all rows are usable", 1: "some rows are unusable, or another error"},

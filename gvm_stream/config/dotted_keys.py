@@ -87,7 +87,7 @@ def implied_keys(given: Mapping[str, Any]) -> dict[str, Any]:
 
 def has_end(keys: Mapping[str, Any]) -> bool:
     """Return whether a run has a length towards whose end its learning rate can decay."""
-    budgets = (keys.get(f"run.{key}") for key in ("epochs", "max_seconds", "max_generated_tokens"))
+    budgets = (keys.get(f"run.{key}") for key in ("epochs", "max_seconds", "max_generated_tokens", "max_total_tokens"))
     return keys.get("run.steps") != UNLIMITED_STEPS or any(budgets)
 
 

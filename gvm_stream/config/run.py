@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import math
 from typing import Annotated, Literal
 
 from msgspec import Meta
 
 from gvm_stream.config.section import Section
 
-BUDGETS = ("max_generated_tokens", "max_seconds", "epochs", "target_accuracy", "max_judge_calls", "max_judge_tokens")
+BUDGETS = (
+    *("max_generated_tokens", "max_seconds", "epochs", "target_accuracy", "max_judge_calls", "max_judge_tokens"),
+    "max_total_tokens",
+)
 """Keys of [run] that end a run before `run.steps`."""
 UNLIMITED_STEPS = 1_000_000
 """`run.steps` of a run that only a budget ends."""
@@ -54,6 +58,10 @@ class RunSection(Section, frozen=True, kw_only=True, forbid_unknown_fields=True)
     max_generated_tokens: Annotated[
         float, Meta(ge=0, description="Budget of generated tokens, without those of evaluations. 0 means none.")
     ] = 0.0
+    max_total_tokens: Annotated[
+        float,
+        Meta(ge=0, description="Budget of these generated tokens plus those in the learner's passes. 0 means none."),
+    ] = 0.0
     max_seconds: Annotated[
         float, Meta(ge=0, description="Budget of time, which stands still while the run is stopped. 0 means none.")
     ] = 0.0
@@ -80,3 +88,8 @@ class RunSection(Section, frozen=True, kw_only=True, forbid_unknown_fields=True)
     max_judge_tokens: Annotated[
         float, Meta(ge=0, description="Budget of the tokens that `verifier.judge` reads and writes. 0 means none.")
     ] = 0.0
+
+    @property
+    def expected_generated_tokens(self) -> float:
+        """What the budgets of tokens allow if as many are trained on as generated; infinity without such a budget."""
+        return min(self.max_generated_tokens or math.inf, self.max_total_tokens / 2 or math.inf)

@@ -100,7 +100,8 @@ def _check_evaluation(config: Config) -> None:
 
 def _check_length(config: Config) -> None:
     run, learner, allocation = config.run, config.learner, config.allocation
-    if run.steps != UNLIMITED_STEPS or run.max_generated_tokens or run.max_seconds or run.epochs:
+    budgets = run.max_generated_tokens, run.max_total_tokens, run.max_seconds, run.epochs
+    if run.steps != UNLIMITED_STEPS or any(budgets):
         return
     for setting, needs_length in (
         (f'learner.schedule = "{learner.schedule}"', learner.schedule != "constant"),

@@ -168,6 +168,13 @@ class _Place:
         return count
 
 
+def show_warnings() -> None:
+    """Print warnings as plain lines, for a command that supervises runs."""
+    handler = logging.StreamHandler()
+    handler.setFormatter(PlainFormatter())
+    logging.basicConfig(level=logging.WARNING, handlers=[handler])
+
+
 def set_up_logging(process: str, role: str, *, form: Format = "human", verbose: bool = False) -> None:
     """Log to standard error, and remove all log handlers that were set up before."""
     handler = ProcessLog(process, role, form)

@@ -57,7 +57,7 @@ class RunLength(NamedTuple):
         ends = (
             run.steps * (run.steps < UNLIMITED_STEPS),
             run.epochs * prompts / config.allocation.prompts_per_step,
-            run.max_generated_tokens / (rollouts * mean_length(config.sampling.max_tokens)),
+            run.expected_generated_tokens / (rollouts * mean_length(config.sampling.max_tokens)),
             run.max_seconds / batch_s,
         )
         known = [end for end in ends if 0 < end < math.inf]

@@ -115,7 +115,8 @@ class Membership:
         return self.earlier_ending if self.earlier_ending == self._ending() else None
 
     def is_final(self, ending: RunEnding) -> bool:
-        return (ending.outcome, ending.budgets) == ("finished", _budgets(self._config))
+        budgets = dict.fromkeys(BUDGETS, 0) | ending.budgets  # an earlier release had fewer
+        return (ending.outcome, budgets) == ("finished", _budgets(self._config))
 
     def in_words(self, ending: RunEnding) -> str:
         what = {"refused": "could not begin", "interrupted": "was stopped"}.get(ending.outcome, f"has {ending.outcome}")

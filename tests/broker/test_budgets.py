@@ -57,6 +57,27 @@ def test_with_carry_over_a_budget_trains_on_all_that_it_samples(run):
     assert (stage.report()["steps"], tokens["generated"] - tokens["evaluation"]) == (8, 8 * 18)
 
 
+@pytest.mark.parametrize(("trained", "steps"), [(0, 10), (12, 7)])
+def test_total_tokens_count_those_of_the_learner_over_a_restart(trained, steps, monkeypatch):
+    def with_passes(batch, version):
+        plain = done(batch, version)
+        return replace(plain, stats=replace(plain.stats, computed_tokens=trained))
+
+    monkeypatch.setattr("tests.support.scripted_peers.done", with_passes)
+    settings = with_budget(max_total_tokens=180)
+    stage, learner, _ = ready(settings, p=30)
+    stage.play(until=lambda: len(learner.model) == 3)
+    stage.turn()
+    stage.commit(snapshot=True)
+    stage.restart()
+    stage.wait(2.0)
+    stage.play()
+    report = stage.report()
+    assert (report["steps"], report["reason"]) == (steps, "run.max_total_tokens = 180 is reached")
+    assert learner.model[-2].steps == pytest.approx(steps, abs=1)  # over which the learning rate decays
+    assert Spent.of_report(report).by_budget()["max_total_tokens"] == steps * (18 + trained)
+
+
 def test_run_steps_ends_a_run_before_its_budget():
     stage, _, _ = ready(with_budget(steps=2, max_generated_tokens=10**6), p=30)
     stage.play()

@@ -13,18 +13,23 @@ import msgspec
 import pytest
 
 from gvm_stream.broker.history.record import Record
-from gvm_stream.broker.history.rows import EvalRow
+from gvm_stream.broker.history.rows import EvalRow, SetRow
 from gvm_stream.cli import main
 from gvm_stream.commands.compare import comparison, tables
+from gvm_stream.commands.compare.conclusions import conclusions
 from gvm_stream.commands.compare.curves import LearningCurve, cost_ratio
 from gvm_stream.commands.compare.intervals import mean_interval, ratio_interval, t_quantile
 from gvm_stream.commands.compare.runs import read_runs
 from gvm_stream.config.dotted_keys import dotted, nested
 from tests.support.browser import check_looks
-from tests.support.report_samples import CONFIG, report
+from tests.support.report_samples import CONFIG, report, step_row
 
 RISING = (0.2, 0.4, 0.6, 0.8)
 GRPO = {"learner.advantage": "grpo"}
+UNIFORM = {"allocation.policy": "uniform"}
+GREEDY_CURVE = {"eval.temperature": 0}
+AT_EQUAL_TOKENS, AT_EQUAL_TIME = (f"Is arm 2 better than arm 1 at equal {cost}?" for cost in ("tokens", "time"))
+FEWER_TOKENS, LESS_TIME = (f"Does arm 2 need {less} than arm 1?" for less in ("fewer tokens", "less time"))
 Compare = Callable[..., Any]
 
 
@@ -33,18 +38,34 @@ def run_in(
     tokens: int = 1000,
     keys: dict[str, Any] | None = None,
     accuracies: tuple[float, ...] = RISING,
+    greedy: tuple[float, float] | None = None,
+    trained: int = 0,
+    seconds: float = 10.0,
+    start_s: float = 0.0,
     **changes: Any,
 ) -> Path:
-    """A run that generates `tokens` for training, and takes ten seconds, from one evaluation to the next."""
+    """A run with these generated `tokens`, `trained` ones and `seconds` from one evaluation to the next."""
     rows = [
         EvalRow(
-            i, i, a, 0.01, 300, 10.0 * i, (tokens + 50) * i, 50 * i, {"1": a, "2": a + 0.05, "4": a + 0.1}, reward=a
+            i,
+            i,
+            a,
+            0.01,
+            300,
+            start_s + seconds * i,
+            (tokens + 50) * i,
+            50 * i,
+            {"1": a, "2": a + 0.05, "4": a + 0.1},
+            reward=a,
         )
         for i, a in enumerate(accuracies)
     ]
+    for end, accuracy in zip((0, -1), greedy or (), strict=False):
+        rows[end] = msgspec.structs.replace(rows[end], greedy=SetRow(accuracy, 0.01, 300, {}, {}, accuracy))
+    steps = [step_row(step, computed_tokens=trained) for step in range(len(rows) - 1)]
     values = dotted(msgspec.to_builtins(CONFIG)) | {"run.dir": str(folder), "data.heldout": "heldout.jsonl"}
     folder.mkdir(parents=True)
-    content = report(Record(evaluations=rows), config=nested(values | (keys or {})), **changes)
+    content = report(Record(steps, rows), config=nested(values | (keys or {})), **changes)
     (folder / "report.json").write_text(json.dumps(content))
     return folder
 
@@ -54,6 +75,10 @@ def arm(stem: Path, *tokens: int, keys: dict[str, Any] | None = None, first_seed
         run_in(stem.with_name(f"{stem.name}-{seed}"), n, {"run.seed": seed, **(keys or {})}, **more)
         for seed, n in enumerate(tokens, first_seed)
     ]
+
+
+def answers(*runs: Path) -> dict[str, str]:
+    return {one.question: one.answer for one in conclusions(comparison.compare(read_runs(runs)[0]))}
 
 
 @pytest.fixture
@@ -99,7 +124,7 @@ def test_a_saving_takes_two_seeds_and_an_evaluation_on_the_way(
 ) -> None:
     runs = arm(tmp_path / "a", 2000, 2010, keys=keys, accuracies=accuracies)
     runs += arm(tmp_path / "b", 1000, 1000, keys=keys | GRPO, accuracies=accuracies)
-    assert tables.conclusions(comparison.compare(read_runs(runs)[0]))[0].answer == answer
+    assert answers(*runs)[FEWER_TOKENS] == answer
 
 
 def test_a_run_with_other_held_out_prompts_does_not_move_the_target(tmp_path: Path, compared: Compare) -> None:
@@ -156,7 +181,7 @@ def test_tokens_and_time_to_an_accuracy_with_their_ratios(tmp_path: Path, compar
         ((500, 510, 490), 0, "Yes. To reach the target accuracy, arm 1 needs 2.00 ("),
         ((500, 510), 7, "Yes"),
         ((2000, 2010, 1990), 0, "No, it needs more"),
-        ((700, 1300, 900), 0, "Cannot be told"),
+        ((700, 1300, 900), 0, "No saving is shown"),
         ((100,), 0, "Cannot be told. To reach the target accuracy, arm 1 needs 10.00 times"),
     ],
 )
@@ -166,7 +191,7 @@ def test_an_arm_is_better_only_where_the_interval_says_so(
     text = printed(
         *arm(tmp_path / "a", 1000, 1010, 990), *arm(tmp_path / "b", *tokens, keys=GRPO, first_seed=first_seed)
     )
-    assert f"Does arm 2 need fewer tokens than arm 1? {answer}" in text
+    assert f"{FEWER_TOKENS} {answer}" in " ".join(text.split())
     assert ("Arm 2 has one seed" in text) == (len(tokens) == 1)
 
 
@@ -229,6 +254,94 @@ def test_prompts_that_are_held_out_of_other_training_data_are_others(tmp_path: P
     assert "Arm 2 is not comparable with arm 1: it was evaluated with other held-out prompts" in printed(*runs)
 
 
+# --- what runs are judged by ---
+
+
+def test_a_lead_in_sampled_accuracy_alone_is_no_saving(tmp_path: Path, printed: Compare) -> None:
+    def runs(folder: Path, **greedy: Any) -> list[Path]:
+        slow = arm(folder / "a", 1000, 1010, 990, accuracies=(0.1, 0.2, 0.3, 0.43), **greedy)
+        return slow + arm(folder / "b", 1010, 1000, 990, keys=GRPO, accuracies=(0.1, 0.45, 0.5, 0.57), **greedy)
+
+    sampled, both = runs(tmp_path / "sampled"), runs(tmp_path / "both", greedy=(0.18, 0.57))
+    assert answers(*sampled)[FEWER_TOKENS] == answers(*sampled)[AT_EQUAL_TOKENS] == "Yes"
+    assert "Without greedy evaluations, all runs are judged by sampled accuracy" in " ".join(printed(*sampled).split())
+    assert set(answers(*both).values()) == {"No lead is shown", "No saving is shown"}
+    assert "To a held-out greedy accuracy of 0.53" in printed(*both)
+
+
+def test_a_greedy_curve_compares_with_the_greedy_ends_of_a_sampled_one(tmp_path: Path, compared: Compare) -> None:
+    found = compared(run_in(tmp_path / "a", greedy=(0.3, 0.9)), run_in(tmp_path / "b", keys=GREEDY_CURVE))
+    assert found["greedy"]
+    assert [one["runs"][0]["accuracy"] for one in found["arms"]] == [[0.3, 0.9], [*RISING]]
+    assert found["arms"][1]["leads"]["tokens"]["mean"] == pytest.approx(-0.1)
+
+
+def test_one_run_without_greedy_evaluations_has_all_judged_by_sampling(tmp_path: Path, compared: Compare) -> None:
+    found = compared(run_in(tmp_path / "a", greedy=(0.3, 0.9)), run_in(tmp_path / "b", keys=GRPO))
+    assert not found["greedy"]
+    assert found["arms"][1]["leads"]["tokens"]["mean"] == pytest.approx(0)
+
+
+def test_greedy_scores_do_not_judge_a_reward_for_variety(tmp_path: Path, compared: Compare) -> None:
+    file = run_in(tmp_path / "a", greedy=(0.1, 0.1)) / "report.json"
+    content = json.loads(file.read_text())
+    change = {"mean": 0.6, "low": 0.5, "high": 0.7}
+    content["history"]["evaluations"][-1]["changes"] = {"accuracy": change, "greedy_accuracy": change}
+    for grouped in (False, True):
+        file.write_text(json.dumps(content | {"judged_in_groups": grouped}))
+        assert compared(file)["greedy"] != grouped
+
+
+def test_generating_less_saves_nothing_if_training_takes_it_back(tmp_path: Path, compared: Compare) -> None:
+    first = arm(tmp_path / "a", 1000, 1010, trained=200)
+    second = arm(tmp_path / "b", 500, 505, keys=GRPO, trained=1900)
+    assert answers(*first, *second)[FEWER_TOKENS] == "No, it needs more"
+    assert compared(*first, *second)["arms"][1]["runs"][0]["tokens"] == [0, 2400, 4800, 7200]
+    older = compared(*arm(tmp_path / "older", 1000), *second)
+    assert older["arms"][1]["runs"][0]["tokens"] == [0, 500, 1000, 1500]
+    assert any("older-0: The report has no trained tokens" in note for note in older["notes"])
+
+
+def test_tokens_and_time_have_their_own_verdicts_and_the_start_does_not_count(tmp_path: Path) -> None:
+    runs = arm(tmp_path / "a", 2000, 2010, start_s=500) + arm(tmp_path / "b", 1000, 1000, keys=GRPO, seconds=20)
+    assert answers(*runs) == {
+        AT_EQUAL_TOKENS: "Yes",
+        AT_EQUAL_TIME: "No, it is worse",
+        FEWER_TOKENS: "Yes",
+        LESS_TIME: "No, it needs more",
+    }
+
+
+@pytest.mark.parametrize(("first_seed", "answer"), [(0, "Yes"), (7, "No lead is shown")])
+def test_a_lead_is_paired_by_seed(first_seed: int, answer: str, tmp_path: Path) -> None:
+    ends = list(enumerate((0.5, 0.6, 0.7)))
+    runs = [run_in(tmp_path / f"a{seed}", 1000, {"run.seed": seed}, (0.2, end)) for seed, end in ends]
+    for seed, end in reversed(ends):
+        keys = GRPO | {"run.seed": first_seed + seed}
+        runs.append(run_in(tmp_path / f"b{seed}", 1000, keys, (0.2, end + 0.05 + seed / 1000)))
+    assert answers(*runs)[AT_EQUAL_TOKENS] == answer
+
+
+def test_a_straight_line_through_a_longer_run_gives_no_lead(tmp_path: Path) -> None:
+    runs = arm(tmp_path / "a", 2000, 2010, greedy=(0.2, 0.8))
+    runs += arm(tmp_path / "b", 1000, 1000, keys=GRPO, greedy=(0.2, 0.8))
+    assert answers(*runs)[AT_EQUAL_TOKENS] == answers(*runs)[FEWER_TOKENS] == "Cannot be told"
+
+
+def test_one_seed_gives_no_verdict(tmp_path: Path, printed: Compare) -> None:
+    runs = run_in(tmp_path / "a", 3000, seconds=30), run_in(tmp_path / "b", keys=GRPO)
+    assert [*answers(*runs).values()] == ["Cannot be told"] * 4
+    assert "3.00 (one seed)" in printed(*runs)
+
+
+@pytest.mark.parametrize("keys", [{}, {"learner.mini_batches": 4}, {"allocation.max_lag": 3}])
+def test_a_note_names_what_differs_beside_the_allocation(
+    keys: dict[str, int], tmp_path: Path, compared: Compare
+) -> None:
+    notes = compared(run_in(tmp_path / "a"), run_in(tmp_path / "b", keys=UNIFORM | GRPO | keys))["notes"]
+    assert re.findall(r"also differs from arm 1 in (\S+), so this is no test", " ".join(notes)) == [*keys]
+
+
 # --- reports that are older, unfinished or unusable ---
 
 
@@ -272,7 +385,8 @@ def test_what_cannot_be_used_is_one_sentence(tmp_path: Path, printed: Compare) -
         (tmp_path / "bad.json", "got `str` - at `$.evaluations[1].accuracy`"),
         ("--accuracy=70", "--accuracy 70 on the command line: expected a share"),
         ("--accuracy=nan", "expected a share"),
-        ("--run.seed=1", "has no meaning here"),
+        ("--run.seed=1", "has no meaning for runs that are over"),
+        ("--seeds=2", "--seeds 2 has no meaning"),
     ):
         assert words in printed(run, argument, status=2)
 

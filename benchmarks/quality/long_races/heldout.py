@@ -40,7 +40,8 @@ def accuracies(task: Task, rows: list[Row], model: Path) -> dict[str, Any]:
     kinds = np.array([row["kind"] for row in rows])
     figures = {"greedy": greedy, "sampled": sampled, "pass": sampled.any(1)}
     by_kind = {str(kind): round(float(greedy[kinds == kind].mean()), 3) for kind in np.unique(kinds)}
-    return {name: round(float(values.mean()), 4) for name, values in figures.items()} | {"kinds": by_kind}
+    means = {name: round(float(values.mean()), 4) for name, values in figures.items()}
+    return means | {"prompts": len(rows), "kinds": by_kind}
 
 
 def _loaded(task: Task, rows: list[Row], model: Path) -> tuple[Rows, TransformersEngine]:

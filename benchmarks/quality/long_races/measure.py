@@ -14,9 +14,10 @@ from benchmarks.common import with_trl
 from benchmarks.common.cpu_time import cpu_seconds
 from benchmarks.common.report import free_address
 from benchmarks.common.sources import Row
+from benchmarks.quality.long_races.control import keys_of_control
 from benchmarks.quality.long_races.gpu_seconds import own_prompt_tokens
 from benchmarks.quality.long_races.tasks import TASKS
-from benchmarks.quality.long_races.trial import Trial
+from benchmarks.quality.long_races.trial import CONTROL, Trial
 from gvm_stream.config.file import load_config
 from gvm_stream.diagnosis import DIVERGED
 from gvm_stream.errors import GvmStreamError
@@ -36,6 +37,8 @@ def measure(trial: Trial, model: Path, rows: list[Row], own: Path) -> dict[str, 
 def _with_stream(trial: Trial, model: Path, rows: list[Row], own: Path, prompt: float) -> dict[str, Any]:
     config, run = trial.config() | {"stream.address": free_address()}, own / "run"
     reward = TASKS[trial.task].reward
+    if trial.trainer == CONTROL:
+        config = keys_of_control(config, model, rows[:-1], own)
     try:
         gvm_stream.train(model, rows[:-1], reward, eval_data=rows[-1:], output_dir=run, config=config)
     except GvmStreamError as error:

@@ -14,12 +14,14 @@ import numpy as np
 
 from benchmarks.quality.long_races.gpu_seconds import gpu_seconds
 from benchmarks.quality.long_races.trial import Trial
-from gvm_stream.commands.compare.intervals import mean_interval
+from gvm_stream.commands.compare.intervals import MeanInterval, difference_interval, mean_interval
 
 Runs = dict[int, dict[str, Any]]
 """The results of an arm at one budget, by seed."""
 Arms = dict[tuple[str, str, int, str], Runs]
 """Runs by task, split, budget and arm."""
+COUNTS = "tokens", "trained_tokens", "seconds", "gpu_seconds"
+"""The costs in a result."""
 GRID = 1000
 
 
@@ -36,13 +38,27 @@ def mean(runs: Runs, key: str) -> float:
     return fmean(run.get(key, 0) for run in runs.values())
 
 
-def interval(values: Sequence[float], sign: str = "") -> str:
-    found = mean_interval(values)
-    return f"{found['mean']:{sign}.3f}" + (f" ± {found['half_width']:.3f}" if len(values) > 1 else "")
+def with_checkpoints(runs: Runs) -> list[Runs]:
+    """Return the runs up to each of their checkpoints, and whole. Costs are taken to grow as the tokens do."""
+
+    def until(run: dict[str, float], tokens: int, greedy: float) -> dict[str, float]:
+        return {"greedy": greedy} | {cost: run[cost] * tokens / run["tokens"] for cost in COUNTS if cost in run}
+
+    points = zip(*(run.get("curve", ()) for run in runs.values()), strict=False)
+    return [*({seed: until(runs[seed], *at) for seed, at in zip(runs, one, strict=True)} for one in points), runs]
+
+
+def interval(values: Sequence[float]) -> str:
+    return _in_words(mean_interval(values))
 
 
 def lead(arm: Runs, baseline: Runs) -> str:
-    return interval([arm[seed]["greedy"] - baseline[seed]["greedy"] for seed in arm.keys() & baseline.keys()], "+")
+    scores = ([runs[seed]["greedy"] for seed in sorted(arm.keys() & baseline.keys())] for runs in (arm, baseline))
+    return _in_words(difference_interval(*scores, paired=True), "+")
+
+
+def _in_words(found: MeanInterval, sign: str = "") -> str:
+    return f"{found['mean']:{sign}.3f}" + ("" if found["half_width"] is None else f" ± {found['half_width']:.3f}")
 
 
 class Saving(NamedTuple):

@@ -13,7 +13,17 @@ from typing import NamedTuple
 
 from benchmarks.quality.long_races.gpu_keys import chosen
 from benchmarks.quality.long_races.gpu_seconds import rates
-from benchmarks.quality.long_races.results import Arms, Runs, Saving, interval, lead, mean, read, saving
+from benchmarks.quality.long_races.results import (
+    Arms,
+    Runs,
+    Saving,
+    interval,
+    lead,
+    mean,
+    read,
+    saving,
+    with_checkpoints,
+)
 from benchmarks.quality.long_races.table import GPU, markdown, on_gpu, ratio
 from benchmarks.quality.long_races.trial import GRPO, UNTUNED, Trial
 
@@ -81,16 +91,6 @@ def trials() -> list[Trial]:
         found += [Trial(race.task, TUNING_SEED, 0, "start")]
         found += [Trial(race.task, seed, *arm) for seed in race.seeds for arm in arms]
     return [*dict.fromkeys(found)]
-
-
-def with_checkpoints(runs: Runs) -> list[Runs]:
-    """Return the runs up to each of their checkpoints, and whole. Costs are taken to grow as the tokens do."""
-
-    def until(run: dict[str, float], tokens: int, greedy: float) -> dict[str, float]:
-        return {"greedy": greedy} | {cost: run[cost] * tokens / run["tokens"] for cost in COSTS}
-
-    points = zip(*(run.get("curve", ()) for run in runs.values()), strict=False)
-    return [*({seed: until(runs[seed], *at) for seed, at in zip(runs, one, strict=True)} for one in points), runs]
 
 
 def headline(results: Path) -> str:

@@ -1,4 +1,4 @@
-"""Print the results of a queue, with 95 % intervals over seeds.
+"""Print the results of a queue, with 95 % intervals over seeds, and the verdicts against the control.
 
 python -m benchmarks.quality.long_races.table RESULTS
 """
@@ -9,6 +9,7 @@ import argparse
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
+from benchmarks.quality.long_races.control import verdicts
 from benchmarks.quality.long_races.results import Runs, Saving, interval, mean, read
 
 GPU = "GPU seconds, calculated"
@@ -44,7 +45,7 @@ def main() -> None:
     arguments.add_argument("results", type=Path)
     arms = read(arguments.parse_args().results)
     rows = ([task, split, arm, *ends(runs)] for (task, split, _, arm), runs in arms.items())
-    print(markdown(["Task", "Split", "Arm", *ENDS], rows))
+    print(markdown(["Task", "Split", "Arm", *ENDS], rows), *verdicts(arms), sep="\n")
 
 
 if __name__ == "__main__":

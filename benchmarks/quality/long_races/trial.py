@@ -10,7 +10,8 @@ from benchmarks.quality.long_races.tasks import TASKS
 FIRST_PROOF_SEED = 100
 """Runs with lower seeds are for tuning, and never see the held-out prompts of the others."""
 SEEDS = range(201, 206)
-UNTUNED = "train"
+UNTUNED, CONTROL = "train", "control"
+TRAINERS = UNTUNED, CONTROL, "trl", "start"
 GRPO = 'run.recipe="grpo" learner.kl_coefficient=0'
 
 
@@ -20,12 +21,14 @@ class Trial(NamedTuple):
     tokens: int
     """Budget in generated tokens, within which the rate decays; 0 if the arm has another budget or none."""
     arm: str
-    """`train` for the untuned call, `trl` for TRL's trainer or `start` for no training, followed by KEY=JSON for each
-    key that is given to it."""
+    """`train` for the untuned call, `control` for that call without allocation, `trl` for TRL's trainer or `start` for
+    no training, followed by KEY=JSON for each key that is given to it."""
 
     @classmethod
     def parse(cls, line: str) -> Trial:
         task, seed, tokens, *arm = line.split()
+        if not arm or arm[0] not in TRAINERS:
+            raise ValueError(f"the line {line!r} has no known arm; expected one of {', '.join(TRAINERS)}")
         return cls(task, int(seed), int(tokens), " ".join(arm))
 
     def __str__(self) -> str:

@@ -73,9 +73,12 @@ class Record(msgspec.Struct):
     scored_at: tuple[int, float] | None = None
     """Step and epoch that rewards are told in all valid evaluations: those of the run's end, as it was expected at the
     first one. So a reward that changes with the step scores all of them alike."""
+    trained_tokens: int = 0
+    """Number of tokens in the learner's passes for all committed batches."""
 
     def __post_init__(self) -> None:
         self.groups = sum(row.stats.groups for row in self.steps)
+        self.trained_tokens = sum(row.stats.computed_tokens for row in self.steps)
 
     @property
     def valid(self) -> list[EvalRow]:
@@ -130,6 +133,7 @@ class Record(msgspec.Struct):
         figures = generated, rollouts, done.stats, census, parts, variance
         self.steps.append(StepRow(done.step, done.version, done.trained, round(seconds, 3), *figures))
         self.groups += done.stats.groups
+        self.trained_tokens += done.stats.computed_tokens
         for state, tokens in census.spent_tokens.items() if census else ():
             self.spent_tokens[state] = self.spent_tokens.get(state, 0) + tokens
         if self.collapsed or not done.stats.entropy:

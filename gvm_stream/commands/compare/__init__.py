@@ -1,1 +1,1 @@
-"""`gvm-stream compare`: what several runs needed for the same held-out accuracy, from their report.json alone."""
+"""`gvm-stream compare`: makes runs with and without allocation, and compares any runs by their report.json."""

@@ -1,14 +1,19 @@
-"""Command-line options of `gvm-stream compare RUN...`. Heavy imports happen inside the command."""
+"""Command-line options of `gvm-stream compare`. Heavy imports happen inside the command."""
 
 from __future__ import annotations
 
 import argparse
 import math
 import sys
+from collections.abc import Sequence
+from contextlib import redirect_stdout
 from pathlib import Path
 
 from gvm_stream.errors import ConfigError, plain
 from gvm_stream.files import write_atomically
+
+SEEDS, MAX_SEEDS = 5, 100
+PAGE = "comparison.html"
 
 
 def add_command(parser: argparse.ArgumentParser) -> None:
@@ -17,10 +22,11 @@ def add_command(parser: argparse.ArgumentParser) -> None:
         "runs",
         nargs="+",
         type=Path,
-        metavar="RUN",
-        help="directory of a run, or its report.json; runs that differ only in the seed are one arm, and the others "
-        "are compared with the first arm",
+        metavar="FILE|RUN",
+        help="a configuration in TOML, to run with and without allocation; or directories of runs, or their "
+        "report.json, of which those that differ only in the seed are one arm, and the first arm is the baseline",
     )
+    parser.add_argument("--seeds", type=int, metavar="N", help=f"number of seeds for a FILE (default: {SEEDS})")
     target = parser.add_mutually_exclusive_group()
     target.add_argument(
         "--accuracy",
@@ -30,34 +36,62 @@ def add_command(parser: argparse.ArgumentParser) -> None:
     )
     target.add_argument("--reward", type=float, metavar="MEAN", help="held-out reward whose cost is compared instead")
     parser.add_argument("--json", action="store_true", help="print one JSON object")
-    parser.add_argument("--html", type=Path, metavar="FILE", help="also write a page with the curves")
+    parser.add_argument(
+        "--html",
+        type=Path,
+        metavar="PAGE",
+        help=f"write a page with the curves (for a FILE, by default {PAGE} beside its runs)",
+    )
     parser.set_defaults(command=_compare)
 
 
 def _compare(options: argparse.Namespace, overrides: list[str]) -> int:
-    if overrides:
-        raise ConfigError(f"{overrides[0]} has no meaning here: the runs are over")
     if options.accuracy is not None and not 0 < options.accuracy <= 1:
         raise ConfigError(f"--accuracy {options.accuracy:g} on the command line: expected a share above 0, up to 1")
     if options.reward is not None and not math.isfinite(options.reward):
         raise ConfigError(f"--reward {options.reward:g} on the command line: expected a finite number")
+    if [path.suffix for path in options.runs] == [".toml"]:
+        return _run_and_compare(options, overrides)
+    if overrides or options.seeds is not None:
+        given = overrides[0] if overrides else f"--seeds {options.seeds}"
+        raise ConfigError(f"{given} has no meaning for runs that are over; expected one configuration file with it")
+    _report(options.runs, options.html, options)
+    return 0
+
+
+def _run_and_compare(options: argparse.Namespace, overrides: list[str]) -> int:
+    seeds = SEEDS if options.seeds is None else options.seeds
+    if not 1 <= seeds <= MAX_SEEDS:
+        raise ConfigError(f"--seeds {seeds} on the command line: expected 1 to {MAX_SEEDS}")
+    from gvm_stream.commands.compare.experiment import carry_out, plan
+    from gvm_stream.processes.logs import show_warnings
+
+    show_warnings()
+    experiment = plan(options.runs[0], overrides, seeds)
+    with redirect_stdout(sys.stderr if options.json else sys.stdout):
+        if status := carry_out(experiment):
+            return status
+    _report(experiment.directories, options.html or experiment.folder / PAGE, options)
+    return 0
+
+
+def _report(paths: Sequence[Path], page: Path | None, options: argparse.Namespace) -> None:
     import msgspec
 
     from gvm_stream.commands.compare.comparison import compare
     from gvm_stream.commands.compare.runs import read_runs
 
-    runs, left_out = read_runs(options.runs)
+    runs, left_out = read_runs(paths)
     comparison = compare(runs, options.accuracy, left_out, options.reward)
-    if options.html:
+    if page:
         from gvm_stream.commands.compare.page import render
 
-        write_atomically(options.html, render(comparison).encode())
+        write_atomically(page, render(comparison).encode())
     if options.json:
         sys.stdout.write(plain(msgspec.json.encode(comparison).decode()) + "\n")
-        return 0
+        return
     from gvm_stream.commands.compare.view import show
 
     show(comparison)
-    if options.html:
-        sys.stdout.write(plain(f"written: {options.html}") + "\n")
-    return 0
+    if page:
+        sys.stdout.write(plain(f"written: {page}") + "\n")

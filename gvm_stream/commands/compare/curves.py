@@ -12,7 +12,7 @@ from typing import NamedTuple, TypeVar
 
 import numpy as np
 
-from gvm_stream.commands.compare.intervals import RatioInterval, ratio_interval
+from gvm_stream.commands.compare.intervals import MeanInterval, RatioInterval, difference_interval, ratio_interval
 
 Seed = TypeVar("Seed")
 
@@ -43,6 +43,13 @@ class LearningCurve(NamedTuple):
 
     def accuracy_at(self, cost: float) -> float:
         return float(np.interp(cost, self.cost, self.monotone()))
+
+
+def lead_at(baseline: Mapping[Seed, LearningCurve], other: Mapping[Seed, LearningCurve], cost: float) -> MeanInterval:
+    """Return the accuracy of `other` minus that of the baseline at a cost, paired if both have the same seeds."""
+    paired = baseline.keys() == other.keys()
+    own = [other[seed].accuracy_at(cost) for seed in (baseline if paired else other)]
+    return difference_interval(own, [curve.accuracy_at(cost) for curve in baseline.values()], paired=paired)
 
 
 def cost_ratio(

@@ -27,13 +27,17 @@ def mean_interval(values: Sequence[float]) -> MeanInterval:
     return {"mean": statistics.fmean(values), "half_width": half_width}
 
 
-def ratio_interval(above: Sequence[float], below: Sequence[float], *, paired: bool) -> RatioInterval:
-    """Return the ratio of the geometric means of positive values. Its interval is that of the logarithms: of their
-    differences if the values are `paired`, and Welch's otherwise."""
+def difference_interval(first: Sequence[float], second: Sequence[float], *, paired: bool) -> MeanInterval:
+    """Return the difference of the means. Its interval is that of the differences if the values are `paired`, and
+    Welch's otherwise."""
     if paired:
-        found = mean_interval([math.log(a / b) for a, b in zip(above, below, strict=True)])
-    else:
-        found = _difference([*map(math.log, above)], [*map(math.log, below)])
+        return mean_interval([a - b for a, b in zip(first, second, strict=True)])
+    return _unpaired_difference(first, second)
+
+
+def ratio_interval(above: Sequence[float], below: Sequence[float], *, paired: bool) -> RatioInterval:
+    """Return the ratio of the geometric means of positive values. Its interval is that of the logarithms."""
+    found = difference_interval([*map(math.log, above)], [*map(math.log, below)], paired=paired)
     mean, half = found["mean"], found["half_width"]
     return {
         "times": math.exp(mean),
@@ -41,7 +45,7 @@ def ratio_interval(above: Sequence[float], below: Sequence[float], *, paired: bo
     }
 
 
-def _difference(first: Sequence[float], second: Sequence[float]) -> MeanInterval:
+def _unpaired_difference(first: Sequence[float], second: Sequence[float]) -> MeanInterval:
     mean = statistics.fmean(first) - statistics.fmean(second)
     if min(len(first), len(second)) < 2:
         return {"mean": mean, "half_width": None}

@@ -6,6 +6,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from gvm_stream.commands.compare.control import SHARED
+from gvm_stream.config.resolve import METHOD
+
 Values = Mapping[str, Any]
 
 INCIDENTAL = (
@@ -43,8 +46,18 @@ def differing(configs: Sequence[Values]) -> list[str]:
     return [key for key in keys if any(config.get(key) != configs[0].get(key) for config in configs)]
 
 
-def other_measures(first: Values, second: Values) -> list[str]:
+def beside_allocation(keys: Sequence[str]) -> list[str]:
+    """Return those of the differing keys that make a run learn otherwise, if the allocation differs too."""
+    if "allocation.policy" not in keys:
+        return []
+    method = [key for key in keys if key.startswith(METHOD)]
+    return [key for key in method if key in SHARED or not key.startswith(("allocation.", "learner.advantage", "eval."))]
+
+
+def other_measures(first: Values, second: Values, *, greedy: bool) -> list[str]:
     """Return why the accuracies of two runs do not mean the same, each reason with its keys."""
+    if greedy:
+        first, second = ({**config, "eval.temperature": 0, "eval.top_p": 1} for config in (first, second))
     aspects = {"other held-out prompts": _prompts, "another verifier": _verifier, "other sampling": _sampling}
     found = {aspect: differing([values(first), values(second)]) for aspect, values in aspects.items()}
     return [f"{aspect} ({', '.join(keys)})" for aspect, keys in found.items() if keys]

@@ -6,8 +6,9 @@ import math
 from collections.abc import Sequence
 
 from gvm_stream.commands.compare import tables
-from gvm_stream.commands.compare.comparison import RunComparison
+from gvm_stream.commands.compare.conclusions import conclusions
 from gvm_stream.commands.compare.intervals import MeanInterval
+from gvm_stream.commands.compare.result import RunComparison
 from gvm_stream.commands.compare.runs import Cost
 from gvm_stream.display.report.charts import Chart, Series, curves_chart, line_chart, unmeasured
 from gvm_stream.display.report.template import fill
@@ -24,19 +25,17 @@ def render(comparison: RunComparison) -> str:
     return fill(
         "compare/page.html",
         name=" against ".join(arm.name for arm in comparison.arms) if len(comparison.arms) < 4 else "Comparison",
-        conclusions=tables.conclusions(comparison),
+        conclusions=conclusions(comparison),
         notes=comparison.notes,
         results=tables.results(comparison),
         charts=[
-            _accuracy(
-                comparison, "tokens", f"Held-out {comparison.measure} by tokens", "tokens generated for training"
-            ),
-            _accuracy(comparison, "seconds", f"Held-out {comparison.measure} by time", "seconds"),
-            *[_pass_at_k(comparison)] * (comparison.measure == "accuracy"),
+            _accuracy(comparison, "tokens", f"Held-out {comparison.score} by tokens", comparison.token_name),
+            _accuracy(comparison, "seconds", f"Held-out {comparison.score} by time", "seconds"),
+            *[_pass_at_k(comparison)] * tables.has_pass_at_k(comparison),
         ],
         keys=tables.keys(comparison),
         runs=runs,
-        legend=tables.LEGEND,
+        legend=tables.legend(comparison),
     )
 
 

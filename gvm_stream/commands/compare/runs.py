@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 from collections.abc import Sequence
 from contextlib import suppress
@@ -11,15 +12,17 @@ from typing import Annotated, Any, Literal, get_args
 
 import msgspec
 from msgspec import Meta
+from msgspec.structs import replace
 
+from gvm_stream.broker.budgets import trained_tokens
 from gvm_stream.commands.compare.curves import LearningCurve
 from gvm_stream.config.dotted_keys import defaults, dotted
 from gvm_stream.display.report.doubt import change_doubt
 from gvm_stream.display.report.file import REPORT, RunNotEnded, load_report, report_file
-from gvm_stream.display.report.sharpening import greedy_note
+from gvm_stream.display.report.sharpening import deciding_changes, greedy_note
 from gvm_stream.errors import DataError
 from gvm_stream.files import INPUTS
-from gvm_stream.heldout_scores import Measure, bounded, is_complete, success_guessed
+from gvm_stream.heldout_scores import Measure, bounded, heldout_changes, is_complete, success_guessed, unpaired_margin
 from gvm_stream.wire.membership import is_open
 from gvm_stream.wire.report import HeldoutChange, RunReport, rows_by_reason
 
@@ -31,6 +34,9 @@ Score = Annotated[float, Meta(ge=-1e18, le=1e18)]
 class GreedyScores(msgspec.Struct, frozen=True):
     accuracy: Score
     reward: Score
+    standard_error: Amount | None = None
+    reward_standard_error: Amount | None = None
+    samples: Amount = 1
 
 
 class CurvePoint(msgspec.Struct, frozen=True):
@@ -51,18 +57,28 @@ class CurvePoint(msgspec.Struct, frozen=True):
     superseded: bool = False
     greedy: GreedyScores | None = None
     changes: dict[str, HeldoutChange] = {}
+    trained: Amount = 0
+    """Tokens in the learner's passes until then. A report has them by batch."""
 
     def by_reward(self) -> CurvePoint:
         if self.reward is None:
             return self
-        return msgspec.structs.replace(
-            self, accuracy=self.reward, standard_error=self.reward_standard_error, pass_at_k={}
+        greedy = self.greedy and replace(
+            self.greedy, accuracy=self.greedy.reward, standard_error=self.greedy.reward_standard_error
         )
+        error = self.reward_standard_error
+        return replace(self, accuracy=self.reward, standard_error=error, pass_at_k={}, greedy=greedy)
+
+    def by_greedy(self) -> CurvePoint:
+        """Return the evaluation with its greedy scores in the place of the sampled ones."""
+        assert self.greedy
+        changes = {name.removeprefix("greedy_"): one for name, one in self.changes.items() if "greedy_" in name}
+        return replace(self, **msgspec.structs.asdict(self.greedy), changes=changes)
 
     @property
     def tokens(self) -> float:
-        """Tokens generated for training until then."""
-        return self.generated - self.evaluation
+        """Tokens generated for training until then, plus those trained on."""
+        return self.generated - self.evaluation + self.trained
 
 
 class ComparedRun(msgspec.Struct, frozen=True):
@@ -79,17 +95,49 @@ class ComparedRun(msgspec.Struct, frozen=True):
     reward_code: str = ""
     greedy_notes: dict[str, str] = {}
     """Note on what the change of the score means, by measure."""
+    greedy_misleads: list[str] = []
+    """The measures by which greedy decoding cannot judge this run, since its reward favours variety."""
+    counts_training: bool = True
+    """False if the report does not have the trained tokens."""
+    restarts: int = 0
+    judged_greedily: bool = False
+    """Whether `points` are the greedy evaluations."""
 
     def by_reward(self) -> ComparedRun:
         """Return the run with its held-out rewards in the place of its accuracies."""
-        return msgspec.structs.replace(self, evaluations=[row.by_reward() for row in self.evaluations])
+        return replace(self, evaluations=[row.by_reward() for row in self.evaluations])
+
+    def without_training(self) -> ComparedRun:
+        """Return the run as if its generated tokens were all that it cost."""
+        return replace(self, evaluations=[replace(row, trained=0) for row in self.evaluations])
+
+    @property
+    def greedy_points(self) -> list[CurvePoint]:
+        """The greedy evaluations; none unless the first and the last are among them."""
+        if self.config.get("eval.temperature") == 0:
+            return self.evaluations
+        has_ends = self.evaluations[0].greedy and self.evaluations[-1].greedy
+        return [row.by_greedy() for row in self.evaluations if row.greedy and has_ends]
+
+    @property
+    def points(self) -> list[CurvePoint]:
+        """The evaluations by which the run is judged."""
+        return self.greedy_points if self.judged_greedily else self.evaluations
 
     @property
     def seed(self) -> str:
         return str(self.config.get("run.seed"))
 
+    def margin(self, measure: Measure) -> float:
+        """Return half the width of the interval of the run's change; infinity if it has none."""
+        first, *_, last = self.points
+        if paired := last.changes.get(measure):
+            return paired["mean"] - paired["low"]
+        ends = ((row.accuracy, row.standard_error) for row in (first, last))
+        return unpaired_margin(*ends, measure=measure) or math.inf
+
     def curve(self, cost: Cost) -> LearningCurve:
-        rows = self.evaluations
+        rows = self.points
         return LearningCurve(
             [getattr(row, cost) for row in rows], [row.accuracy or 0.0 for row in rows], [row.samples for row in rows]
         )
@@ -143,11 +191,27 @@ def _read(path: Path, name: str) -> ComparedRun:
     except msgspec.ValidationError as error:
         raise DataError(f"{report_file(path)} is damaged or of another version of gvm-stream: {error}") from error
     valid = [row for row in run.evaluations if is_complete(row.samples, row.planned) and not row.superseded]
-    rows = [msgspec.structs.replace(row, changes=bounded(row.changes)) for row in valid if row.accuracy is not None]
-    notes = {}
+    rows = [replace(row, changes=bounded(row.changes)) for row in valid if row.accuracy is not None]
+    run = _with_costs(replace(run, evaluations=rows), report)
     with suppress(TypeError, KeyError, AttributeError):  # a damaged entry only loses a note
         notes = {measure: change_doubt(report) or greedy_note(report, measure) for measure in get_args(Measure)}
-    return msgspec.structs.replace(run, evaluations=rows, greedy_notes=notes)
+        misleads = [one for one in get_args(Measure) if deciding_changes(report, one) != heldout_changes(report)]
+        run = replace(run, greedy_notes=notes, greedy_misleads=misleads)
+    with suppress(TypeError, KeyError, ValueError):
+        run = replace(run, restarts=int(report["faults"]["allocator_restarts"]))
+    return run
+
+
+def _with_costs(run: ComparedRun, report: RunReport) -> ComparedRun:
+    """Add the trained tokens, and count time from the first evaluation: the start depends on what is cached."""
+    trained: list[float] = []
+    with suppress(TypeError, KeyError, AttributeError, msgspec.ValidationError):
+        trained = msgspec.convert(trained_tokens(report), list[Amount])
+    rows = [
+        replace(row, trained=sum(trained[: int(row.step)]), seconds=max(0.0, row.seconds - run.evaluations[0].seconds))
+        for row in run.evaluations
+    ]
+    return replace(run, evaluations=rows, counts_training=any(trained))
 
 
 def _fitted(report: RunReport) -> dict[str, int]:

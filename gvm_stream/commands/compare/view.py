@@ -7,7 +7,8 @@ from rich.table import Table
 from rich.text import Text
 
 from gvm_stream.commands.compare import tables
-from gvm_stream.commands.compare.comparison import RunComparison
+from gvm_stream.commands.compare.conclusions import conclusions
+from gvm_stream.commands.compare.result import RunComparison
 from gvm_stream.display.terminal import PlainConsole
 
 WIDTH, NAME_WIDTH = 120, 36
@@ -20,14 +21,15 @@ def show(comparison: RunComparison) -> None:
 
 
 def picture(comparison: RunComparison) -> RenderableType:
-    """Return the tables and sentences. What is too long for its column continues in the next line."""
-    parts: list[RenderableType] = []
+    """Return the sentences and tables. What is too long for its column continues in the next line."""
+    parts: list[RenderableType] = [f"Arm {label}" for label in tables.labels(comparison)]
+    parts += [f"{one.question} {one.answer}. {one.text}" for one in conclusions(comparison)]
+    parts += [*comparison.notes, ""]
     for table in *tables.results(comparison), tables.curve(comparison, "tokens"), tables.curve(comparison, "seconds"):
         parts += _drawn(table, figures=True)
     if comparison.differing_keys:
         parts += _drawn(tables.keys(comparison), figures=False)
-    parts += [f"{one.question} {one.answer}. {one.text}" for one in tables.conclusions(comparison)]
-    return Group(*parts, *comparison.notes, Text(tables.LEGEND, "dim"))
+    return Group(*parts, Text(tables.legend(comparison), "dim"))
 
 
 def _drawn(content: tables.TextTable, *, figures: bool) -> list[RenderableType]:

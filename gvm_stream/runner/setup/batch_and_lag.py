@@ -75,4 +75,4 @@ def greatest_lag(config: Config) -> int:
 
 def _budget_in_groups(config: Config, prompts: int) -> float:
     tokens = config.allocation.usual_group * mean_length(config.sampling.max_tokens, 1 / TAIL)
-    return min(config.run.epochs * prompts or math.inf, config.run.max_generated_tokens / tokens or math.inf)
+    return min(config.run.epochs * prompts or math.inf, config.run.expected_generated_tokens / tokens)

@@ -41,7 +41,7 @@ def estimate_workload(
     ends = (
         run.steps if run.steps < UNLIMITED_STEPS else 0,
         run.epochs * prompts / allocation.prompts_per_step,
-        run.max_generated_tokens / (rollouts * response),
+        run.expected_generated_tokens / (rollouts * response),
         run.max_seconds / max(batch_s or seconds, MIN_BATCH_S),
         run.max_judge_calls / (allocation.prompts_per_step if config.verifier.judge.mode == "rank" else rollouts),
         run.max_judge_tokens / (rollouts * (prompt_tokens + response)),

@@ -1,0 +1,69 @@
+"""The verdicts of a comparison. One is only given if an interval over seeds supports it."""
+
+from __future__ import annotations
+
+from typing import get_args
+
+from gvm_stream.commands.compare.result import ArmResult, RunComparison
+from gvm_stream.commands.compare.runs import Cost
+from gvm_stream.commands.compare.tables import COST_NAME, COST_TEXT, ratio_text
+from gvm_stream.display.report.conclusions import Conclusion
+
+ONE_SEED = "With one seed, that may be chance."
+UNSEEN = "That is a guess, since the arm that is behind was not evaluated on its way there."
+
+
+def conclusions(comparison: RunComparison) -> list[Conclusion]:
+    """Return for each arm but the first whether it leads that one at equal cost, and whether it saves anything."""
+    found = []
+    for number, arm in enumerate(comparison.arms[1:], 2):
+        if arm.not_comparable:
+            question, text = f"Is arm {number} better than arm 1?", "The two arms were evaluated differently."
+            found.append(Conclusion(question, "Not comparable", "unclear", text))
+        else:
+            found += [judge(comparison, number, cost) for judge in (_lead, _saving) for cost in get_args(Cost)]
+    return found
+
+
+def _lead(comparison: RunComparison, number: int, cost: Cost) -> Conclusion:
+    first, arm, at = comparison.arms[0], comparison.arms[number - 1], comparison.equal(cost)
+    question, lead = f"Is arm {number} better than arm 1 at equal {COST_NAME[cost]}?", arm.leads[cost]
+    mean, half = lead["mean"], lead["half_width"]
+    text = f"At {COST_TEXT[cost](at)}{' tokens' * (cost == 'tokens')}, its {comparison.score} differs by {mean:+.3f}"
+    if half is None or _has_one_seed(first, arm):
+        return Conclusion(question, "Cannot be told", "unclear", f"{text}. {ONE_SEED}")
+    text += f" ({mean - half:+.3f} to {mean + half:+.3f})."
+    if abs(mean) <= half:
+        return Conclusion(question, "No lead is shown", "unclear", f"{text} The interval includes 0.")
+    if (first if mean > 0 else arm).is_unseen_at(cost, at):
+        return Conclusion(question, "Cannot be told", "unclear", f"{text} {UNSEEN}")
+    if mean > 0:
+        return Conclusion(question, "Yes", "good", text)
+    return Conclusion(question, "No, it is worse", "bad", text)
+
+
+def _saving(comparison: RunComparison, number: int, cost: Cost) -> Conclusion:
+    first, arm, target = comparison.arms[0], comparison.arms[number - 1], f"target {comparison.measure}"
+    less, much = ("fewer tokens", "many tokens") if cost == "tokens" else ("less time", "much time")
+    question, needed = f"Does arm {number} need {less} than arm 1?", arm.to_target(cost)
+    if needed is None or needed.ratio is None:
+        text = f"Some runs never reach the {target}, or begin above it." if needed else "There is no target."
+        return Conclusion(question, "Cannot be told", "unclear", text)
+    times = "at least " * needed.at_least + ratio_text(needed.ratio)
+    text = f"To reach the {target}, arm 1 needs {times} times as {much} as arm {number}."
+    if needed.ratio["interval"] is None or _has_one_seed(first, arm):
+        return Conclusion(question, "Cannot be told", "unclear", f"{text} {ONE_SEED}")
+    low, high = needed.ratio["interval"]
+    if low <= 1 <= high:
+        return Conclusion(question, "No saving is shown", "unclear", f"{text} The interval includes 1.")
+    if (first if low > 1 else arm).reaches_target_unseen:
+        return Conclusion(question, "Cannot be told", "unclear", f"{text} {UNSEEN}")
+    if low > 1:
+        return Conclusion(question, "Yes", "good", text)
+    if needed.at_least:
+        return Conclusion(question, "Cannot be told", "unclear", f"{text} A longer run of arm 1 would tell.")
+    return Conclusion(question, "No, it needs more", "bad", text)
+
+
+def _has_one_seed(*arms: ArmResult) -> bool:
+    return any(arm.seeds < 2 for arm in arms)
