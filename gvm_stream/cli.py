@@ -135,7 +135,7 @@ def _parser() -> argparse.ArgumentParser:
         ("doctor", add_doctor_command, True, "check a machine before a run costs money"),
         ("status", add_status_command, True, "print the current state of a run in progress"),
         ("report", add_report_command, False, "write an HTML page about a run"),
-        ("compare", add_compare_command, True, "compare runs, or a configuration with and without allocation"),
+        ("compare", add_compare_command, False, "compare runs, or a configuration with and without allocation"),
         ("export", add_export_command, True, "write the model of a run for serving"),
         ("rollouts", add_rollouts_command, True, "show prompts of a run with their responses and verdicts"),
         ("prompts", add_prompts_command, False, "list the prompts of a run: active, solved or hopeless"),

@@ -21,6 +21,9 @@ ROLES = {
     f"checkpoints to run.dir. A run has one learner. {JOINS}",
     "producer": "A producer generates rollouts with vLLM or transformers, scores them, and streams them to the "
     f"allocator. A run needs at least one, and more may join or leave at any time. {JOINS}",
+    "compare": "Compare runs by greedy held-out accuracy, at equal tokens and at equal time. Given a configuration, "
+    "this first runs it with and without allocation on several seeds. Each run gets --run.max_total_tokens=N generated "
+    "plus trained tokens, and other keys can be overridden in the same way.",
 }
 WRONG_INPUT = "an argument, the configuration or the data are wrong"
 USUAL = {0: "success", 1: "an error, which the last line explains", 2: WRONG_INPUT, 130: "interrupted"}

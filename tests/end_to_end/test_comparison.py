@@ -13,6 +13,7 @@ pytestmark = [pytest.mark.stream, pytest.mark.timeout(3 * TIMEOUT_S)]
 BUDGET = 4000
 
 
+@pytest.mark.essential
 def test_a_killed_comparison_continues_and_both_arms_use_up_one_budget(tmp_path):
     folder, output = tmp_path / "run", tmp_path / "out.txt"
     keys = steady(tmp_path, run__max_total_tokens=str(BUDGET), eval__every_steps="2", allocation__max_lag="0")
