@@ -21,6 +21,9 @@ ROLES = {
     f"checkpoints to run.dir. A run has one learner. {JOINS}",
     "producer": "A producer generates rollouts with vLLM or transformers, scores them, and streams them to the "
     f"allocator. A run needs at least one, and more may join or leave at any time. {JOINS}",
+    "compare": "Compare runs by greedy held-out accuracy, at equal tokens and at equal time. Given a configuration, "
+    "this first runs it with and without allocation on several seeds. Each run gets --run.max_total_tokens=N generated "
+    "plus trained tokens, and other keys can be overridden in the same way.",
 }
 WRONG_INPUT = "an argument, the configuration or the data are wrong"
 USUAL = {0: "success", 1: "an error, which the last line explains", 2: WRONG_INPUT, 130: "interrupted"}
@@ -43,6 +46,7 @@ STATUSES = {
     },
     "learner": PEER,
     "producer": PEER,
+    "compare": {0: "the comparison was printed, whatever it shows", 130: "interrupted; the same command continues"},
     "doctor": {0: "no check failed", 1: "a check failed"},
     "status": {0: "the state was printed, even that of a failed run", 1: "the allocator does not answer"},
     "verify check": {0: "all rows are usable", 1: "some rows are unusable, or another error"},
