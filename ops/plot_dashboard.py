@@ -19,10 +19,10 @@ from matplotlib.figure import Figure
 OVERVIEW = Path(__file__).parent / "grafana" / "overview.json"
 PANELS = (
     "Tokens a second",
-    "Variance against equal groups",
+    "Variance at the same cost",
+    "Variance and its target",
     "Rollouts a prompt",
     "Reasons for stopping",
-    "Reward",
     "Accuracy",
 )
 RATE_INTERVAL = "30s"
@@ -70,13 +70,15 @@ def plot(server: str) -> Figure:
                 elif np.nan_to_num(values).any():
                     axes.plot(times - start, values, label=legend(target["legendFormat"], series["metric"]))
         if len(band) == 2:
-            axes.set_ylim(axes.get_ylim())  # the first intervals are wide
             axes.fill_between(*band[0], band[1][1], color="grey", alpha=0.25, linewidth=0)
+        has_data = bool(axes.lines)
+        for level in panels[title]["fieldConfig"]["defaults"].get("thresholds", {}).get("steps", [])[1:]:
+            axes.axhline(level["value"], color=level["color"], linestyle="dashed", linewidth=1)
         axes.set_title(title, loc="left", fontweight="bold", fontsize="medium")
         axes.set_ylim(0, 1.35 * axes.get_ylim()[1])  # room for the legend
         axes.spines[["top", "right"]].set_visible(False)
         axes.grid(alpha=0.25)
-        if axes.lines:
+        if has_data:
             axes.legend(loc="upper left", ncols=2, frameon=False, fontsize="small")
         else:
             print(f"no data for the panel {title!r}")

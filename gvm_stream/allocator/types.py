@@ -271,7 +271,7 @@ class ClosedGroup(Struct, frozen=True, kw_only=True, gc=False):
     """True for a control (shadow-uniform) group, which gets the mean group size whatever the policy says."""
     exit: Exit
     reason: str
-    """Why the group was closed, such as "stopped after 6 rollouts: variance 0.80 of its target"."""
+    """Why the group was closed, such as "stopped after 6 rollouts: needed size reached"."""
     cancel: tuple[tuple[int, int], ...] = ()
     """(rollout id, attempt) of the running rollouts that are not needed any more, for the caller to cancel."""
     unused: tuple[int, ...] = ()

@@ -298,6 +298,7 @@ class RunState:
             rollouts=self.rollouts_trained,
             census=allocator.census(),
             meter=allocator.monitor.variance_meter,
+            uniform=allocator.monitor.uniform_at_same_cost(),
         )
         allocator.planner.calibrate_variance(self.record.variance.calibration())
         if collapse is not None and not again:

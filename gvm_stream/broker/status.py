@@ -14,13 +14,14 @@ from gvm_stream.allocator.monitoring.gain import Gain
 from gvm_stream.allocator.online import OnlineAllocator
 from gvm_stream.allocator.types import Disposition
 from gvm_stream.broker.history.report import build_report, environment
+from gvm_stream.broker.history.variance import shown_figures
 from gvm_stream.broker.run_length import spent
 from gvm_stream.config.credentials import shown
 from gvm_stream.data.store import left_out
 from gvm_stream.metrics import Metrics
 from gvm_stream.metrics.labels import Reason
-from gvm_stream.metrics.table import OUTCOMES, VARIANCES, by_acceptance
-from gvm_stream.wire.messages import RewardOutage, Status, Wait
+from gvm_stream.metrics.table import OUTCOMES, SAME_COST_VARIANCES, VARIANCES, by_acceptance
+from gvm_stream.wire.messages import RelativeVariance, RewardOutage, Status, Wait
 from gvm_stream.wire.report import AllocationReport, RunReport
 
 if TYPE_CHECKING:
@@ -297,9 +298,7 @@ def export(broker: Broker, metrics: Metrics, now: float, elapsed: float) -> None
             metrics.set("gvm_pace_share", share, label=side)
     for row in state.record.steps[-1:]:
         metrics.set_all("gvm_reward_part_mean", row.parts)
-        for source in VARIANCES:
-            value = getattr(row.variance, source, None)
-            metrics.set("gvm_relative_variance", math.nan if value is None else value, label=source)
+        _export_variance(row.variance, metrics)
     metrics.set("gvm_price", allocator.price)
     metrics.set("gvm_gradient_variance_predicted", allocator.variance)
     metrics.set("gvm_prompts_retired", len(allocator.retired))
@@ -315,6 +314,19 @@ def export(broker: Broker, metrics: Metrics, now: float, elapsed: float) -> None
     for key in ("prompt_share", "rollout_share", "accuracy"):
         known = {name: figure for name, row in rows.items() if (figure := row[key]) is not None}
         metrics.set_all(f"gvm_category_{key}", known)
+
+
+def _export_variance(variance: RelativeVariance | None, metrics: Metrics) -> None:
+    same_cost = variance.same_cost if variance else None
+    for metric, figures, names in (
+        ("gvm_relative_variance", variance, VARIANCES),
+        ("gvm_same_cost_variance", same_cost, SAME_COST_VARIANCES),
+    ):
+        known = shown_figures(figures) if figures else None
+        for name in names:
+            value = getattr(known, name, None)
+            metrics.set(metric, math.nan if value is None else value, label=name)
+    metrics.set("gvm_same_cost_rollouts", same_cost.rollouts if same_cost else math.nan)
 
 
 def _export_census(census: Census, spent_tokens: dict[str, int], metrics: Metrics) -> None:

@@ -30,12 +30,12 @@ class Tally:
         """Add the groups that have closed since the last call to the metrics."""
         groups, self._groups = self._groups, []
         metrics.observe_counts("gvm_group_tokens", Counter([group.tokens for group in groups]))
-        ends = Counter([(len(group.members), group.successes, group.exit) for group in groups])
-        for (rollouts, successes, exit), number in ends.items():
+        ends = Counter([(len(group.members), group.successes, group.stop) for group in groups])
+        for (rollouts, successes, stop), number in ends.items():
             metrics.observe_counts("gvm_group_rollouts", {rollouts: number})
             if rollouts:
                 metrics.observe_counts("gvm_acceptance", {successes / rollouts: number})
-            metrics.count("gvm_exits", number, label=exit)
+            metrics.count("gvm_exits", number, label=stop)
 
 
 def show_evaluation(metrics: Metrics, row: EvalRow, measure: Measure) -> None:

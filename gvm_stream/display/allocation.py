@@ -11,15 +11,13 @@ import msgspec
 
 from gvm_stream.allocator.monitoring.sampling import BatchSampling
 from gvm_stream.allocator.stop_reasons import STOPS
+from gvm_stream.broker.history.variance import shown_figures
 from gvm_stream.errors import plain
-from gvm_stream.wire.messages import RelativeVariance, Status
+from gvm_stream.wire.messages import RelativeVariance, SameCostVariance, Status, VarianceFigures
 from gvm_stream.wire.report import RunReport
 
-WIDEST_MARGIN = 0.5
-"""Half an interval, relative to its figure, beyond which the figure is left out."""
-USUAL_VARIANCE = 0.5
-"""What a measurement is compared with if there is no target: pairs with a perfect baseline have about this."""
 MEASURING_OFF = "learner.measure_every is 0"
+NOT_KNOWN = "not known yet"
 MORE_PROMPTS = (
     "Most of the gradient's variance is between prompts, where more rollouts do not help. For the same tokens, take "
     "more prompts (allocation.prompts_per_step) and a higher target."
@@ -32,48 +30,58 @@ def sizes(sampling: BatchSampling) -> str:
     return f"{sampling.mean:.1f} rollouts per prompt ({sampling.fewest} to {sampling.most})"
 
 
-def stops(sampling: BatchSampling, variance: RelativeVariance | None) -> str:
-    labels = stop_labels(variance)
-    return ", ".join(f"{n:,} {labels.get(stop, plain(stop))}" for stop, n in Counter(sampling.stops).most_common())
+def stops(sampling: BatchSampling) -> str:
+    return ", ".join(f"{n:,} {STOPS.get(stop, plain(stop))}" for stop, n in Counter(sampling.stops).most_common())
 
 
-def stop_labels(variance: RelativeVariance | None) -> dict[str, str]:
-    return STOPS | {"variance_target": "needed size reached"} if variance and not variance.target else STOPS
-
-
-def with_interval(value: float | None, margin: float | None, scale: float | None) -> str:
-    """Return a figure with its 95 % interval. It is empty if that includes 0, or is too wide both for the figure and
-    for the `scale` that it is compared with."""
-    if value is None or margin is None or not 0 < margin < min(value, WIDEST_MARGIN * max(value, scale or 0.0)):
+def with_interval(value: float | None, margin: float | None) -> str:
+    """Return one of the `shown_figures` with its 95 % interval; empty if there is none."""
+    if value is None or margin is None:
         return ""
     decimals = max(2, 1 - math.floor(math.log10(value)))
     return f"{value:.{decimals}f} ± {max(margin, 10**-decimals):.{decimals}f}"
 
 
-def measured(variance: RelativeVariance) -> str:
-    return with_interval(variance.measured, variance.margin, variance.target or USUAL_VARIANCE)
+def measured(variance: VarianceFigures) -> str:
+    shown = shown_figures(variance)
+    return with_interval(shown.measured, shown.margin)
 
 
-def between_prompts(variance: RelativeVariance) -> str:
-    return measured(variance) and with_interval(variance.between_prompts, variance.between_margin, variance.measured)
+def between_prompts(variance: VarianceFigures) -> str:
+    shown = shown_figures(variance)
+    return with_interval(shown.between_prompts, shown.between_margin)
 
 
-def why_unmeasured(variance: RelativeVariance) -> str:
+def why_unmeasured(variance: VarianceFigures) -> str:
     if variance.measured is None:
         return "no group with different rewards has been measured"
     groups = f"{variance.groups:,} measured group{'s' * (variance.groups != 1)}" if variance.groups else "its sample"
     return f"the interval from {groups} is too wide"
 
 
-def variances(variance: RelativeVariance, *, between: bool = True) -> str:
-    """Return the figures that are known."""
+def variances(variance: VarianceFigures) -> str:
+    """Return the sampling variances that are known."""
     figures = {
-        "target": variance.target and f"{variance.target:g}",
         "predicted": variance.predicted is not None and f"{variance.predicted:.2g}",
         "measured": measured(variance),
-        "between prompts": between and between_prompts(variance),
     }
-    return ", ".join(f"{name} {text}" for name, text in figures.items() if text) or "not known yet"
+    return ", ".join(f"{name} {text}" for name, text in figures.items() if text) or NOT_KNOWN
+
+
+def at_same_cost(variance: SameCostVariance) -> str:
+    text = f"{variances(variance)}, relative to uniform groups of {variance.rollouts:.1f} at the same cost"
+    between = between_prompts(variance)
+    return f"{text}; between prompts {between}" if between else text
+
+
+def variance_rows(variance: RelativeVariance | None) -> dict[str, str]:
+    """Return labels and texts about the recent batches."""
+    if not variance:
+        return {}
+    rows = {"variance": at_same_cost(variance.same_cost) if variance.same_cost else NOT_KNOWN}
+    if variance.target:
+        rows["target"] = f"{variance.target:g}; {variances(variance)}"
+    return rows
 
 
 def advice(variance: RelativeVariance | None) -> str:
@@ -120,6 +128,11 @@ def overall_variance(report: RunReport) -> RelativeVariance | None:
     return msgspec.convert(found, RelativeVariance) if found else None
 
 
+def against_target(report: RunReport, variance: RelativeVariance) -> str:
+    size = max(report["config"]["allocation"]["rollouts_per_prompt"], 2)
+    return f"target {variance.target:g}, {variances(variance)}, relative to fixed groups of {size:g}"
+
+
 def summary_rows(report: RunReport) -> Iterator[tuple[str, str]]:
     """Yield labels and texts about the whole run."""
     if not (batches := sampling_by_batch(report).values()):
@@ -130,8 +143,8 @@ def summary_rows(report: RunReport) -> Iterator[tuple[str, str]]:
         most=max(one.most for one in batches),
         stops=sum((Counter(one.stops) for one in batches), Counter()),
     )
-    variance, adaptive = overall_variance(report), whole.stops.keys() - {"all_ended", "control"}
-    yield "allocation", sizes(whole) + f"; groups: {stops(whole, variance)}" * bool(adaptive)
+    adaptive = whole.stops.keys() - {"all_ended", "control"}
+    yield "allocation", sizes(whole) + f"; groups: {stops(whole)}" * bool(adaptive)
     if report["allocation"].get("selects_prompts") and (census := report["history"]["steps"][-1].get("census")):
         counts = Counter(census["prompts"])
         rare = f"{counts['solved']:,} solved and {counts['hopeless']:,} hopeless"
@@ -146,11 +159,17 @@ def summary_rows(report: RunReport) -> Iterator[tuple[str, str]]:
         )
     if replayed := fmean(row["stats"].get("replay_share", 0) for row in report["history"]["steps"]):
         yield "replay", f"stored successes had {replayed:.0%} of the positive advantages"
-    if variance:
-        uniform = max(report["config"]["allocation"]["rollouts_per_prompt"], 2)
-        text = f"{variances(variance, between=False)}, relative to fixed groups of {uniform:g}"
-        if not measured(variance):
-            text += f"; no measurement: {why_unmeasured(variance) if measures(report) else MEASURING_OFF}"
+    if variance := overall_variance(report):
+        yield from _variance_summary(report, variance)
+
+
+def _variance_summary(report: RunReport, variance: RelativeVariance) -> Iterator[tuple[str, str]]:
+    if same_cost := variance.same_cost:
+        text = at_same_cost(same_cost)
+        if not measured(same_cost):
+            text += f"; no measurement: {why_unmeasured(same_cost) if measures(report) else MEASURING_OFF}"
         yield "gradient variance", text
-        if text := advice(variance):
-            yield "advice", text
+    if variance.target:
+        yield "variance target", against_target(report, variance)
+    if text := advice(variance):
+        yield "advice", text

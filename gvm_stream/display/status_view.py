@@ -69,10 +69,11 @@ def _figures(status: Status) -> Table:
         table.add_row("not spent", f"{not_spent(census)} on skipped prompts; others took their place")
         table.add_row("estimates", calibration(census) + plan_of(status, census))
         if census.sampling:
-            stops = allocation.stops(census.sampling, status.variance)
-            table.add_row("groups", f"{allocation.sizes(census.sampling)}; {stops}")
-    if status.variance:
-        table.add_row("variance", f"{allocation.variances(status.variance)}. {allocation.advice(status.variance)}")
+            table.add_row("groups", f"{allocation.sizes(census.sampling)}; {allocation.stops(census.sampling)}")
+    for label, text in allocation.variance_rows(status.variance).items():
+        table.add_row(label, text)
+    if advice := allocation.advice(status.variance):
+        table.add_row("advice", advice)
     if status.price is not None:
         table.add_row("price", f"{terminal.number(status.price)} of variance per token")
     table.add_row("spool", spool(status))

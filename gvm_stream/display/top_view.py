@@ -38,7 +38,9 @@ no signal    groups whose advantages are all 0; unsolved: without a success
 lag          batches between the policy that sampled and the one trained
 ESS          effective sample size of the importance weights; 1 is on-policy
 mismatch     mean |log-prob of the learner - log-prob at sampling|
-variance     of the gradient; with a target, equal groups have 1
+variance     of the gradient; under the adaptive rule or a target, uniform
+             groups at the same cost have 1
+target       the same in its unit: groups of rollouts_per_prompt have 1
 noise/signal gradient variance over the squared norm of the mean gradient
 gain         reward variance or gradient precision per token, over that of
              uniform sampling; it is not the speed of learning
@@ -216,7 +218,7 @@ def _learning(view: TopView, status: Status) -> Table:
         "lag", f"{last.mean_lag:.2f}, most {last.max_lag} of {status.max_lag}" if last else terminal.UNKNOWN,
         "ESS", f"{n(last.effective_sample_size)}, mismatch {n(last.mismatch, 2)}" if last else terminal.UNKNOWN,
     )  # fmt: skip
-    if status.variance:  # it has a row of its own, in the unit of the target
+    if status.variance:  # it has a row of its own
         return table
     ratio = noise.variance / noise.signal if noise and noise.signal > 0 else None
     add_row(
@@ -228,14 +230,11 @@ def _learning(view: TopView, status: Status) -> Table:
 
 def _allocation(status: Status) -> list[Text]:
     sampling = status.census.sampling if status.census else None
-    rows = {
-        "variance": status.variance and allocation.variances(status.variance),
-        "groups": sampling and f"{allocation.newest_batch(status)}; {allocation.stops(sampling, status.variance)}",
-    }
+    rows = allocation.variance_rows(status.variance)
+    if sampling:
+        rows["groups"] = f"{allocation.newest_batch(status)}; {allocation.stops(sampling)}"
     return [
-        Text.assemble((f"{label:10}", "dim"), text, no_wrap=True, overflow="ellipsis")
-        for label, text in rows.items()
-        if text
+        Text.assemble((f"{label:10}", "dim"), text, no_wrap=True, overflow="ellipsis") for label, text in rows.items()
     ]
 
 

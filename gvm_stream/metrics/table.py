@@ -15,14 +15,16 @@ import numpy as np
 
 from gvm_stream.allocator.arrays import Floats
 from gvm_stream.allocator.selection.states import STATES
-from gvm_stream.allocator.types import Disposition, Exit
+from gvm_stream.allocator.stop_reasons import STOPS
+from gvm_stream.allocator.types import Disposition
 from gvm_stream.metrics.labels import Reason, SkipCause
 from gvm_stream.verify.verdict import Cause
 
 Role = Literal["allocator", "producer", "learner"]
 ROLES: tuple[Role, ...] = get_args(Role)
 
-VARIANCES = ("target", "predicted", "measured", "between_prompts", "measured_low", "measured_high", "forecast")
+SAME_COST_VARIANCES = ("predicted", "measured", "between_prompts", "measured_low", "measured_high")
+VARIANCES = ("target", *SAME_COST_VARIANCES, "forecast")
 
 UNKNOWN = math.nan
 """Start value of a gauge whose value must be measured first. 0 would be a false measurement, and an absent series would
@@ -268,10 +270,28 @@ TABLE: tuple[Spec, ...] = (
     Spec(
         "allocator",
         "gauge",
-        "gvm_relative_variance",
-        "Variance of the gradient over the sampling variance of equal groups: a given target, the allocator's "
+        "gvm_same_cost_variance",
+        "Variance of the gradient over the sampling variance of uniform groups at the same cost: the allocator's "
         "prediction, the learner's measurement with the bounds of its 95 % interval, and the further variance between "
-        "prompts. Without a target, `forecast` is what the adaptive rule expected to predict. NaN where there is none.",
+        "prompts. A measurement is NaN while its interval is too wide.",
+        "of",
+        SAME_COST_VARIANCES,
+        start=UNKNOWN,
+    ),
+    Spec(
+        "allocator",
+        "gauge",
+        "gvm_same_cost_rollouts",
+        "Size of the uniform groups that would cost as much as the recent batches.",
+        start=UNKNOWN,
+    ),
+    Spec(
+        "allocator",
+        "gauge",
+        "gvm_relative_variance",
+        "A given variance target, and the figures of `gvm_same_cost_variance` in its unit: equal groups of "
+        "`allocation.rollouts_per_prompt` have 1, so further rollouts lower them. Without a target, `forecast` is what "
+        "the adaptive rule expected to predict. NaN where there is none.",
         "of",
         VARIANCES,
         start=UNKNOWN,
@@ -291,7 +311,7 @@ TABLE: tuple[Spec, ...] = (
         "allocator", "histogram", "gvm_group_tokens", "Tokens spent on a closed group.", buckets=TOKENS, unit="tokens"
     ),
     Spec("allocator", "histogram", "gvm_acceptance", "Share of successes in a closed group.", buckets=SHARES),
-    Spec("allocator", "counter", "gvm_exits", "Groups that ended, by reason.", "reason", get_args(Exit)),
+    Spec("allocator", "counter", "gvm_exits", "Groups that ended, by reason.", "reason", tuple(STOPS)),
     Spec(
         "allocator",
         "gauge",

@@ -312,11 +312,9 @@ class MeasuredVariance(Message, frozen=True, kw_only=True):
     """Number of measured groups."""
 
 
-class RelativeVariance(Message, frozen=True, kw_only=True):
-    """Variances of the gradient in the unit of the target: the sampling variance of equal groups is 1."""
+class VarianceFigures(Message, frozen=True, kw_only=True):
+    """Variances of the gradient, over the sampling variance of some uniform groups."""
 
-    target: float | None
-    """None unless one is given."""
     predicted: float | None
     """Sampling variance by the allocator's coefficients and squared norms. Under a target, the adaptive rule calibrates
     it by the measurements."""
@@ -326,14 +324,15 @@ class RelativeVariance(Message, frozen=True, kw_only=True):
     """Half the 95 % interval of `measured`; None with fewer than three measurements."""
     between_prompts: float | None = None
     """Variance from drawing the prompts, which rollouts cannot lower."""
-    mostly_between: bool = False
-    """Whether that exceeds the sampling variance by more than a standard error."""
-    forecast: float | None = None
-    """Without a target, what the rule expected `predicted` to be. It steers nothing."""
     between_margin: float | None = None
     """Half the 95 % interval of `between_prompts`."""
     groups: int = 0
     """Number of groups that were measured."""
+
+    @property
+    def reference(self) -> float:
+        """The figure that a measurement is compared with."""
+        return 1.0
 
     @property
     def measured_low(self) -> float | None:
@@ -342,6 +341,30 @@ class RelativeVariance(Message, frozen=True, kw_only=True):
     @property
     def measured_high(self) -> float | None:
         return None if self.measured is None or self.margin is None else self.measured + self.margin
+
+
+class SameCostVariance(VarianceFigures, frozen=True, kw_only=True):
+    """Variances of the gradient, where uniform groups at the same cost have 1 (allocator/monitoring/same_cost.py)."""
+
+    rollouts: float
+    """Size of these uniform groups."""
+
+
+class RelativeVariance(VarianceFigures, frozen=True, kw_only=True):
+    """Variances of the gradient in the unit of the target: equal groups of `allocation.rollouts_per_prompt` have 1."""
+
+    target: float | None
+    """None unless one is given."""
+    mostly_between: bool = False
+    """Whether `between_prompts` exceeds the sampling variance by more than a standard error."""
+    forecast: float | None = None
+    """Without a target, what the rule expected `predicted` to be. It steers nothing."""
+    same_cost: SameCostVariance | None = None
+    """The same variances against uniform groups at the same cost; None until rewards have differed."""
+
+    @property
+    def reference(self) -> float:
+        return self.target or 1.0
 
 
 class StepStats(Message, frozen=True, kw_only=True):

@@ -84,8 +84,27 @@ class NoiseReport(TypedDict):
     """Variance times tokens of the uniformly allocated control groups, scaled to the whole batch."""
 
 
+class SameCostReport(TypedDict):
+    """Variances of the gradient, where [uniform groups at the same cost](allocation.md#reading-the-variance) have 1."""
+
+    rollouts: float
+    """Size of these uniform groups."""
+    predicted: float | None
+    """Sampling variance by the allocator's coefficients and squared norms."""
+    measured: float | None
+    """Sampling variance by the learner's gradients."""
+    margin: float | None
+    """Half the 95 % interval of `measured`."""
+    between_prompts: float | None
+    """Variance from drawing the prompts."""
+    between_margin: float | None
+    """Half the 95 % interval of `between_prompts`."""
+    groups: int
+    """Number of groups that were measured."""
+
+
 class VarianceReport(TypedDict):
-    """Variances of the gradient in the unit of the target: the sampling variance of equal groups is 1."""
+    """Variances of the gradient in the unit of the target: equal groups of `allocation.rollouts_per_prompt` have 1."""
 
     target: float | None
     """`allocation.variance_target`, or `allocation.relative_variance`; null if neither is given."""
@@ -106,6 +125,8 @@ class VarianceReport(TypedDict):
     """Whether `between_prompts` exceeds the sampling variance by more than a standard error."""
     groups: NotRequired[int]
     """Number of groups that were measured."""
+    same_cost: NotRequired[SameCostReport | None]
+    """The same variances against uniform groups at the same cost; null until rewards have differed."""
 
 
 class SamplingReport(TypedDict):

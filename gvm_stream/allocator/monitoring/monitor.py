@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 import numpy as np
 
+from gvm_stream.allocator.adaptive.rule import Adaptive
 from gvm_stream.allocator.coefficients import rloo
 from gvm_stream.allocator.costs import Costs, TimeModel
 from gvm_stream.allocator.monitoring.by_acceptance import ByAcceptance
@@ -17,6 +18,7 @@ from gvm_stream.allocator.monitoring.calibration import Calibration
 from gvm_stream.allocator.monitoring.census import Census, count_states, tokens_by_state
 from gvm_stream.allocator.monitoring.explain import Explanation, explain
 from gvm_stream.allocator.monitoring.gain import Gain, GainMeter
+from gvm_stream.allocator.monitoring.same_cost import SpentGroup, UniformGroups, uniform_at_same_cost
 from gvm_stream.allocator.monitoring.sampling import BatchSampling, VarianceMeter
 from gvm_stream.allocator.monitoring.signal import SignalMeter
 from gvm_stream.allocator.open_group import OpenBatch, OpenGroup
@@ -44,6 +46,8 @@ class Monitor:
         self.variance_target: float | None = None
         self.variance_meter = VarianceMeter()
         self.sampling: BatchSampling | None = None
+        self._compared: list[SpentGroup] = []
+        """The groups of the newest committed batch that `variance_meter` has counted."""
         self._spent = np.zeros((2, 0), np.int64)
         """The prompt and the tokens of each group of the newest committed batch."""
 
@@ -55,12 +59,14 @@ class Monitor:
         planner, variance, drawn, timed = self._planner, 0.0, [], []
         time = self.costs and planner.time_model(self.costs)
         unit, variances, target = planner.estimates.rewards.unit or 1, {}, batch.relative_target
+        self._compared = []
         for group, closed in complete:
             norms = _norms(group, closed, late_norm)
             error = sum([member.coefficient**2 * norm for member, norm in zip(closed.members, norms, strict=True)])
             error = group.weight**2 * error / unit
             if target and norms:
-                variances[group.number] = _variances(group, closed, norms, planner)
+                self._compared.append(spent := _spent_group(group, closed, norms, planner))
+                variances[group.number] = _variances(group, spent, planner)
             variance += error
             drawn.append((closed, group.sampling_prob, 0.0))
             if group.shadow and group.target_rule and norms:  # it stands for a leave-one-out group
@@ -103,6 +109,17 @@ class Monitor:
             most=max(sizes, default=0),
             stops=dict(stops + Counter(no_signal=len(replaced))),
         )
+
+    def uniform_at_same_cost(self) -> UniformGroups | None:
+        """Return the uniform groups that cost as much as the newest committed batch, by the costs that the policy
+        plans with. None if `variance_meter` has counted none of its groups."""
+        if not self._compared:
+            return None
+        planner = self._planner
+        costs = planner.costs or Costs(generated_token=1)
+        if isinstance(planner.policy, Adaptive) and not isinstance(planner.policy.training_cost, str):
+            costs = Costs(generated_token=1, trained_token=planner.policy.training_cost)
+        return uniform_at_same_cost(self._compared, planner.time_model(costs))
 
     def gain(self) -> Gain:
         return (self.signal_meter if self._planner.gain_measure == "signal" else self.gain_meter).estimate()
@@ -177,12 +194,22 @@ def _norms(group: OpenGroup, closed: ClosedGroup, late_norm: LateNorm) -> list[f
     return norms
 
 
-def _variances(group: OpenGroup, closed: ClosedGroup, norms: list[float], planner: GroupPlanner) -> GroupVariance:
+def _spent_group(group: OpenGroup, closed: ClosedGroup, norms: list[float], planner: GroupPlanner) -> SpentGroup:
     rows = [(member.coefficient, member.reward, member.accepted, member.weight) for member in closed.members]
     coefficients, rewards, won, weights = np.array(rows, float).T
     baseline = group.target_rule and group.target_rule.baseline
-    sampled = SampledGroup(coefficients, rewards, won > 0, closed.prior, weights, baseline.gap if baseline else 0.0)
-    squared, signal = np.array(norms, float), 0.0
+    return SpentGroup(
+        closed,
+        SampledGroup(coefficients, rewards, won > 0, closed.prior, weights, baseline.gap if baseline else 0.0),
+        np.array(norms, float),
+        prompt_tokens=float(planner.estimates.prompt_tokens(np.array([group.prompt]))[0]),
+        unused_tokens=group.tokens_of(closed.unused),
+    )
+
+
+def _variances(group: OpenGroup, spent: SpentGroup, planner: GroupPlanner) -> GroupVariance:
+    closed, sampled, squared, signal = spent.closed, spent.sampled, spent.norms, 0.0
+    coefficients, baseline = sampled.coefficients, group.target_rule and group.target_rule.baseline
     if baseline and baseline.norm_ratio < 1 and closed.successes > 1:  # under a low baseline, S is a large part
         # Subsampling adds variance but no signal, and these coefficients have the mean squares of those before it.
         before = sampled._replace(coefficients=coefficients * np.sqrt([one.train_prob for one in closed.members]))

@@ -61,6 +61,10 @@ class SampledGroup(NamedTuple):
         variance = float(weight**2 * self.coefficients**2 @ norms) - weight**2 * signal / len(norms)
         return GroupVariance(variance, uniform.tolist(), weight, float(norms.mean()))
 
+    def uniform_variance(self, norms: Floats, size: float) -> float:
+        """Return the variance of a uniform group of this size, from squared norms alone."""
+        return float(self._uniform_factors(size) @ norms)
+
     def repeats(self, norms: Floats, tokens: Floats) -> Floats:
         """Return for each success the share of the other rollouts that are the same response, as far as equal lengths
         and norms show that; 0 for a failure."""

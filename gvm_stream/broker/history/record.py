@@ -8,6 +8,7 @@ import msgspec
 
 from gvm_stream.allocator.account import TokenAccount
 from gvm_stream.allocator.monitoring.census import Census
+from gvm_stream.allocator.monitoring.same_cost import UniformGroups
 from gvm_stream.allocator.monitoring.sampling import VarianceMeter
 from gvm_stream.allocator.statistics.reward_scale import RewardFloor
 from gvm_stream.allocator.types import Disposition
@@ -122,11 +123,12 @@ class Record(msgspec.Struct):
         rollouts: int,
         census: Census | None = None,
         meter: VarianceMeter | None = None,
+        uniform: UniformGroups | None = None,
     ) -> EntropyTrend | None:
         """Add a batch to the history. Return the trend of the entropy if it collapses with this batch for the first
         time, and None otherwise."""
         parts = self.rewards.parts.pop(done.step, PartMeans()).means()
-        variance = self.variance.add(meter or VarianceMeter(), done.stats.variance)
+        variance = self.variance.add(meter or VarianceMeter(), done.stats.variance, uniform)
         figures = generated, rollouts, done.stats, census, parts, variance
         self.steps.append(StepRow(done.step, done.version, done.trained, round(seconds, 3), *figures))
         self.groups += done.stats.groups

@@ -5,20 +5,57 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from statistics import fmean
+from typing import TypeVar
 
 import msgspec
 import numpy as np
 from msgspec.structs import replace
 
 from gvm_stream.allocator.arrays import Floats
+from gvm_stream.allocator.monitoring.same_cost import UniformGroups
 from gvm_stream.allocator.monitoring.sampling import VarianceMeter
-from gvm_stream.wire.messages import MeasuredVariance, RelativeVariance
+from gvm_stream.wire.messages import MeasuredVariance, RelativeVariance, SameCostVariance, VarianceFigures
 
 RECENT_GROUPS, RECENT_BATCHES = 512, 256
 """The current value pools the fewest batches that have so many measured groups, but no more than so many batches."""
 MIN_MEASUREMENTS = 3
 PRIOR_ERROR = 1.0
 """Standard deviation of the logarithm of the real variance over its prediction, before any measurement."""
+WIDEST_MARGIN = 0.5
+"""Half an interval, relative to its figure, beyond which the figure is not shown."""
+
+Figures = TypeVar("Figures", bound=VarianceFigures)
+
+
+class SameCostHistory(msgspec.Struct):
+    """The batches of a `VarianceHistory`, with the variance of uniform groups at the same cost as their unit."""
+
+    uniform: float = 0.0
+    """Variance of these uniform groups in the unit of the target, discounted like the sums of `VarianceMeter`."""
+    rollouts: list[float] = []
+    """Their size, discounted in the same way."""
+    predicted: list[float] = []
+    measured: list[MeasuredVariance] = []
+
+    def add(
+        self, meter: VarianceMeter, groups: UniformGroups | None, measured: MeasuredVariance | None
+    ) -> SameCostVariance | None:
+        """Count a batch, and return the current variance."""
+        rollouts, of_target = self.rollouts[-1] if self.rollouts else 0.0, meter.newest[1]
+        if groups and groups.variance > 0 and 0 < of_target < math.inf:
+            share = of_target / meter.uniform if self.uniform else 1.0
+            self.uniform += share * (groups.variance / of_target - self.uniform)
+            rollouts += share * (groups.rollouts - rollouts)
+        if not self.uniform or meter.relative is None:
+            return None
+        self.rollouts.append(rollouts)
+        self.predicted.append(meter.relative / self.uniform)
+        if measured:
+            self.measured.append(replace(measured, uniform=measured.uniform * self.uniform))
+        return _at_same_cost(rollouts, self.predicted[-1], self.measured[-_recent(self.measured) :])
+
+    def overall(self) -> SameCostVariance | None:
+        return _at_same_cost(fmean(self.rollouts), fmean(self.predicted), self.measured) if self.predicted else None
 
 
 class VarianceHistory(msgspec.Struct):
@@ -31,11 +68,15 @@ class VarianceHistory(msgspec.Struct):
     """The forecasts of the batches, if no target is given."""
     compared: list[tuple[MeasuredVariance, tuple[float, float]]] = []
     """Recent measurements under any target, each with the allocator's `VarianceMeter.newest`."""
+    same_cost: SameCostHistory = msgspec.field(default_factory=SameCostHistory)
 
-    def add(self, meter: VarianceMeter, measured: MeasuredVariance | None) -> RelativeVariance | None:
-        """Count a batch, and return the current variance."""
+    def add(
+        self, meter: VarianceMeter, measured: MeasuredVariance | None, uniform: UniformGroups | None = None
+    ) -> RelativeVariance | None:
+        """Count a batch, which has cost as much as the groups `uniform`, and return the current variance."""
         if meter.chosen != bool(self.chosen) or (meter.target != self.target and not meter.chosen):
             self.predicted, self.measured, self.chosen = [], [], []
+            self.same_cost = SameCostHistory()
         self.target = meter.target
         if self.target is None:
             return None
@@ -47,12 +88,16 @@ class VarianceHistory(msgspec.Struct):
             self.compared.append((measured, meter.newest))
             self.compared = self.compared[-_recent([one for one, _ in self.compared]) :]
         self.measured += [measured] if measured else []
-        return pooled(self.target, meter.relative, self.measured[-_recent(self.measured) :], chosen=meter.chosen)
+        found = pooled(self.target, meter.relative, self.measured[-_recent(self.measured) :], chosen=meter.chosen)
+        return replace(found, same_cost=self.same_cost.add(meter, uniform, measured))
 
     def overall(self) -> RelativeVariance | None:
         predicted = fmean(self.predicted) if self.predicted else None
         target = fmean(self.chosen) if self.chosen else self.target
-        return pooled(target, predicted, self.measured, chosen=bool(self.chosen)) if target else None
+        if not target:
+            return None
+        found = pooled(target, predicted, self.measured, chosen=bool(self.chosen))
+        return replace(found, same_cost=self.same_cost.overall())
 
     def calibration(self) -> float:
         """Return the real variance over the allocator's prediction in the recent batches. It is shrunk towards 1 by its
@@ -99,6 +144,26 @@ def pooled(
         between_margin=quantile * of_between,
         mostly_between=not chosen and excess > quantile * of_excess / 2,
     )
+
+
+def shown_figures(variance: Figures) -> Figures:
+    """Return the figures that metrics, report and terminal show: no measurement whose interval says too little."""
+    if not _is_telling(variance.measured, variance.margin, variance.reference):
+        return replace(variance, measured=None, margin=None, between_prompts=None, between_margin=None)
+    if not _is_telling(variance.between_prompts, variance.between_margin, variance.measured or 0.0):
+        return replace(variance, between_prompts=None, between_margin=None)
+    return variance
+
+
+def _is_telling(value: float | None, margin: float | None, reference: float) -> bool:
+    """Return whether an interval excludes 0, and is narrow for its figure or for what that is compared with."""
+    return value is not None and margin is not None and 0 < margin < min(value, WIDEST_MARGIN * max(value, reference))
+
+
+def _at_same_cost(rollouts: float, predicted: float, measured: Sequence[MeasuredVariance]) -> SameCostVariance:
+    found = pooled(predicted, predicted, measured)  # the prediction stands in for a target, as the scale of the margin
+    figures = {name: getattr(found, name) for name in VarianceFigures.__struct_fields__}
+    return SameCostVariance(rollouts=rollouts, **figures)
 
 
 def _effective_count(terms: Floats) -> float:

@@ -23,9 +23,10 @@ from gvm_stream.display.report.charts import Chart, ChartBin, Series, floats
 from gvm_stream.display.report.conclusions import Z95, selects_prompts, verdicts
 from gvm_stream.display.report.details import detail_rows
 from gvm_stream.display.report.objective import POINTS, implied
-from gvm_stream.display.report.sampling import sampling_charts, stop_rows, target_charts, target_verdicts
+from gvm_stream.display.report.sampling import sampling_charts, stop_rows
 from gvm_stream.display.report.template import fill
 from gvm_stream.display.report.thumbnails import thumbnail
+from gvm_stream.display.report.variance import variance_charts, variance_verdicts
 from gvm_stream.display.terminal import SELECTED_REWARD, clock, count, share
 from gvm_stream.errors import DataError, GvmStreamError
 from gvm_stream.heldout_scores import Measure, estimate, heldout_curve, measure_of, valid_evaluations
@@ -70,10 +71,10 @@ def render(report: RunReport, name: str, run: Path | None = None) -> str:
             name=name,
             report=report,
             tiles=_tiles(report),
-            conclusions=[*verdicts(report), *target_verdicts(report)],
+            conclusions=[*verdicts(report), *variance_verdicts(report)],
             left_out=report.get("left_out", []),
             rows_to_check=_rows_to_check(report),
-            curves=target_charts(report) + _curves(report),
+            curves=variance_charts(report) + _curves(report),
             tokens=_tokens(report),
             census=sampling_charts(report) + census_charts(report),
             categories=category_rows(report),

@@ -1,5 +1,7 @@
 """All dashboards by name, and two of them: the overview, and the one that shows what allocation gains."""
 
+from gvm_stream.allocator.monitoring.same_cost import TOLERANCE
+from gvm_stream.allocator.stop_reasons import STOPS
 from gvm_stream.metrics.dashboards.panels import (
     Curve,
     dashboard,
@@ -11,6 +13,7 @@ from gvm_stream.metrics.dashboards.panels import (
     recent,
     side_by_side,
     with_band,
+    with_level,
 )
 from gvm_stream.metrics.dashboards.parts import ENGINES, LEARNER, STREAM
 from gvm_stream.metrics.dashboards.shared import (
@@ -27,22 +30,48 @@ from gvm_stream.metrics.dashboards.shared import (
     TOKENS_BY_FATE,
     VERDICTS,
     ZERO_SIGNAL,
+    in_words,
     mean,
     per_batch,
     shares_by,
     spent,
 )
 
-RELATIVE_VARIANCE = with_band(
-    graph(
-        "Variance against equal groups",
-        "Sampling variance of the gradient; equal groups have 1. The band is the 95 % interval of the measurement. A "
-        "target is drawn if one is given. Only more prompts lower the variance between prompts.",
-        "none",
-        Curve('gvm_relative_variance{of=~"measured|predicted|between_prompts|target"}', "{{of}}"),
+SAME_COST_VARIANCE = with_band(
+    with_level(
+        graph(
+            "Variance at the same cost",
+            "Sampling variance of the gradient; uniform groups at the same cost have 1. The allocator's group sizes "
+            f"and baseline pay below {1 - TOLERANCE:g}, and do harm above {1 + TOLERANCE:g}. The band is the 95 % "
+            "interval of the measurement, which is left out while that is too wide. Only more prompts lower the "
+            "variance between prompts. docs/allocation.md says what to change at which reading.",
+            "none",
+            Curve('gvm_same_cost_variance{of=~"measured|predicted|between_prompts"}', "{{of}}"),
+        ),
+        1,
     ),
-    Curve('gvm_relative_variance{of="measured_low"}', "low"),
-    Curve('gvm_relative_variance{of="measured_high"}', "high"),
+    Curve('gvm_same_cost_variance{of="measured_low"}', "low"),
+    Curve('gvm_same_cost_variance{of="measured_high"}', "high"),
+)
+IF_TARGET = ' * on (job, instance) group_left () sgn(gvm_relative_variance{of="target"})'
+"""A factor that is 1 with a target, and NaN without."""
+VARIANCE_TARGET = with_band(
+    graph(
+        "Variance and its target",
+        "Sampling variance of the gradient; equal groups of allocation.rollouts_per_prompt have 1. The band is the "
+        "95 % interval of the measurement. Empty unless a target is given.",
+        "none",
+        Curve('gvm_relative_variance{of=~"measured|predicted|target"}' + IF_TARGET, "{{of}}"),
+    ),
+    Curve('gvm_relative_variance{of="measured_low"}' + IF_TARGET, "low"),
+    Curve('gvm_relative_variance{of="measured_high"}' + IF_TARGET, "high"),
+)
+STOP_REASONS = graph(
+    "Reasons for stopping",
+    "Shares of the groups.",
+    SHARE,
+    in_words(shares_by("reason", "gvm_exits_total"), "reason", STOPS),
+    stacked=True,
 )
 
 OWN_TARGETS = 'up{job="gvm-stream"} or (up and on (job, instance) last_over_time(gvm_process_ended[1d]))'
@@ -55,15 +84,15 @@ OVERVIEW = dashboard(
     {
         "At a glance": side_by_side(
             SPEED,
-            RELATIVE_VARIANCE,
-            graph("Rollouts a prompt", "Of the groups that closed.", "none", Curve(mean("gvm_group_rollouts"), "mean")),
+            SAME_COST_VARIANCE,
             graph(
-                "Reasons for stopping",
-                "Shares of the groups.",
-                SHARE,
-                shares_by("reason", "gvm_exits_total"),
-                stacked=True,
+                "Rollouts a prompt",
+                "Of the groups that closed, and of uniform groups that would cost as much.",
+                "none",
+                Curve(mean("gvm_group_rollouts"), "mean"),
+                Curve("gvm_same_cost_rollouts", "uniform at the same cost"),
             ),
+            STOP_REASONS,
         ),
         "Is it learning?": [
             number("Progress", "Training batches done.", SHARE, "gvm_batches_settled / gvm_batches_planned"),
@@ -112,7 +141,7 @@ OVERVIEW = dashboard(
                 Curve("gvm_producers_missing", "missing producers"),
             ),
         ],
-        "Where does the money go?": [TOKENS_BY_FATE, GAIN, PRODUCERS_WAIT, LEARNER_WAIT, GPU_USE],
+        "Where does the money go?": [TOKENS_BY_FATE, GAIN, PRODUCERS_WAIT, LEARNER_WAIT, GPU_USE, VARIANCE_TARGET],
     },
 )
 
@@ -142,7 +171,8 @@ ALLOCATION = dashboard(
                 Curve("gvm_pace_share", "{{side}}"),
                 stacked=True,
             ),
-            RELATIVE_VARIANCE,
+            SAME_COST_VARIANCE,
+            VARIANCE_TARGET,
             graph(
                 "Variance of a batch over its plan",
                 "From squared gradient norms and coefficients. Empty without a variance target or prompt selection.",
@@ -207,9 +237,7 @@ ALLOCATION = dashboard(
                 Curve(spent("gvm_group_tokens", "tokens"), "tokens"),
             ),
             histogram("Group size", "Rollouts of the groups that closed.", "none", "gvm_group_rollouts"),
-            graph(
-                "Why groups close", "Shares of the groups.", SHARE, shares_by("reason", "gvm_exits_total"), stacked=True
-            ),
+            STOP_REASONS,
         ],
         "On whom": [
             graph(

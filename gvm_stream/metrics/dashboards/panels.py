@@ -7,7 +7,12 @@ from copy import deepcopy
 from string import ascii_uppercase
 from typing import NamedTuple, TypeAlias, TypeVar
 
-from grafana_foundation_sdk.builders.common import ReduceDataOptions, StackingConfig, VizLegendOptions
+from grafana_foundation_sdk.builders.common import (
+    GraphThresholdsStyleConfig,
+    ReduceDataOptions,
+    StackingConfig,
+    VizLegendOptions,
+)
 from grafana_foundation_sdk.builders.common import VizTooltipOptions as Tooltip
 from grafana_foundation_sdk.builders.dashboard import (
     Dashboard,
@@ -24,6 +29,7 @@ from grafana_foundation_sdk.builders.timeseries import Panel as Timeseries
 from grafana_foundation_sdk.cog.encoder import JSONEncoder
 from grafana_foundation_sdk.models.common import (
     BigValueGraphMode,
+    GraphThresholdsStyleMode,
     LegendDisplayMode,
     LegendPlacement,
     SortOrder,
@@ -103,6 +109,17 @@ def with_band(panel: Timeseries, low: Curve, high: Curve) -> Timeseries:
         properties = [DynamicConfigValue(id_val=key, value=value) for key, value in style.items()]
         panel.with_target(_query(curve, index)).override_by_name(curve.legend, properties)
     return panel
+
+
+def with_level(panel: Timeseries, level: float) -> Timeseries:
+    """Return the graph with a dashed line at a level, which its axis always includes."""
+    colors = [Threshold(color="transparent", value=None), Threshold(color="red", value=level)]
+    return (
+        panel.thresholds(ThresholdsConfig().mode(ThresholdsMode.ABSOLUTE).steps(colors))
+        .thresholds_style(GraphThresholdsStyleConfig().mode(GraphThresholdsStyleMode.DASHED))
+        .axis_soft_min(0)
+        .axis_soft_max(level)
+    )
 
 
 def number(title: str, about: str, unit: str, expr: str) -> Stat:

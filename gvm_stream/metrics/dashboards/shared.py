@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from gvm_stream.metrics.dashboards.panels import Curve, graph, histogram, recent
 
 PER_S = "$__rate_interval"
@@ -27,6 +29,14 @@ def per_batch(counter: str, legend: str, label: str = "") -> Curve:
 
 def shares_by(label: str, counter: str) -> Curve:
     return Curve(f"sum by ({label}) {recent(counter)} / scalar(sum{recent(counter)})", "{{" + label + "}}")
+
+
+def in_words(curve: Curve, label: str, words: Mapping[str, str]) -> Curve:
+    """Return the curve with words in place of the values of a label."""
+    expr = curve.expr
+    for value, text in words.items():
+        expr = f'label_replace({expr}, "{label}", "{text}", "{label}", "{value}")'
+    return Curve(expr, curve.legend)
 
 
 def share(curve: Curve) -> Curve:
