@@ -89,7 +89,7 @@ def test_the_report_has_the_rollouts_and_accuracies_of_the_labels(run) -> None:
 @pytest.mark.stream
 def test_report_and_top_show_what_the_policy_does(run) -> None:
     report, page = json.loads((run / "report.json").read_text()), (run / "report.html").read_text()
-    for title in ("Prompts", "Calibration", "Tokens not spent", "Variance against equal groups"):
+    for title in ("Prompts", "Calibration", "Tokens not spent", "Variance at the same cost"):
         assert f'role="img" aria-label="{title}"' in page
     assert "times the reward variance" in allocation_helps(report).text
     census = msgspec.convert(report["history"]["steps"][-1]["census"], Census)

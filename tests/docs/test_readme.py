@@ -143,7 +143,7 @@ def test_the_stream_from_a_shell(checkout: Path) -> None:
             processes.append(stack.enter_context(started(arguments, checkout / f"{verb}.txt", cwd=checkout)))
             assert words[-1] == "&" or processes[-1].wait(TIMEOUT_S) == 0
         assert [process.wait(TIMEOUT_S) for process in processes] == [0] * 4
-    assert re.search(r"stopped after \d+ rollouts: variance", (checkout / "prompts.txt").read_text())
+    assert re.search(r"stopped after \d+ rollouts: needed size reached", (checkout / "prompts.txt").read_text())
 
 
 @pytest.mark.stream

@@ -42,6 +42,8 @@ DID_NOT_HAPPEN = {
     "gvm_reward_down": "the reward stops working",
     "gvm_reward_part_mean": "the reward has parts",
     "gvm_rollouts_duplicate": "a producer says something twice",
+    "gvm_same_cost_rollouts": "the policy is adaptive, or there is a variance target",
+    "gvm_same_cost_variance": "the policy is adaptive, or there is a variance target",
     "gvm_spool_waiting": "the disk is slow",
     "gvm_stale_acceptance": "rollouts are too old",
     "gvm_stale_response_tokens": "rollouts are too old",

@@ -10,18 +10,18 @@ from msgspec.structs import replace
 from rich.console import Console
 
 import gvm_stream
-from gvm_stream.broker.history.variance import pooled
+from gvm_stream.broker.history.variance import SameCostHistory, pooled
 from gvm_stream.cli import main
 from gvm_stream.display import status_view, terminal, top_view
 from gvm_stream.display.allocation import summary_rows, variances
-from gvm_stream.display.report.sampling import target_verdicts
+from gvm_stream.display.report.variance import variance_charts, variance_verdicts
 from gvm_stream.wire.messages import MeasuredVariance, RelativeVariance
 from tests.support import ROOT
 from tests.support import scripted_peers as peers
 from tests.support.allocator_host import scored, tell_all
 
 ARITHMETIC = ROOT / "examples" / "arithmetic"
-REASON = r"stopped after \d+ rollouts: variance \d\.\d\d of its target"
+REASON = r"stopped after \d+ rollouts: needed size reached"
 
 
 @pytest.mark.essential
@@ -40,10 +40,12 @@ def test_one_keyword_sets_the_target_and_every_reader_says_why_prompts_stopped(t
     )
     assert result.report["allocation"]["variance"]["predicted"] == pytest.approx(0.5, rel=0.7)  # few measurements
     summary = " ".join(capsys.readouterr().out.split())
-    assert re.search(r"rollouts per prompt .* \d+ variance target met.* target 0.5, predicted ", summary)
+    assert re.search(
+        r"rollouts per prompt .* \d+ needed size reached.* at the same cost.* target 0.5, predicted ", summary
+    )
     assert any(row["stats"]["variance"] for row in result.report["history"]["steps"])
     page = (result.run_dir / "report.html").read_text()
-    for text in (REASON, "Variance and its target", "Reasons for stopping", "variance target met"):
+    for text in (REASON, "Variance at the same cost", "Variance and its target", "Reasons for stopping"):
         assert re.search(text, page)
     for command in ("prompts", "rollouts"):
         for form in ([], ["--json"]):
@@ -79,8 +81,10 @@ def report_of(sampling, uniform, between, *, chosen=False, measure_every=10):
         for s, u, b in np.transpose(columns).tolist()
     ]
     census = {"sampling": {"rollouts": 4, "fewest": 1, "most": 3, "stops": {"variance_target": 2}}}
+    same_cost = SameCostHistory(rollouts=[2.5], predicted=[0.6], measured=found).overall()
+    variance = replace(pooled(0.5, 0.45, found, chosen=chosen), same_cost=same_cost)
     return {
-        "allocation": {"variance": msgspec.to_builtins(pooled(0.5, 0.45, found, chosen=chosen))},
+        "allocation": {"variance": msgspec.to_builtins(variance)},
         "config": {"allocation": {"rollouts_per_prompt": 2}, "learner": {"measure_every": measure_every}},
         "history": {"steps": [{"step": 0, "stats": {}, "census": census}]},
         "tokens": {},
@@ -96,8 +100,30 @@ def report_of(sampling, uniform, between, *, chosen=False, measure_every=10):
     ],
 )
 def test_verdict_and_advice_go_by_the_error_of_the_measurements(sampling, between, answer, advised):
-    (verdict,) = target_verdicts(report_of(8 * sampling, 1, 8 * between))
+    _, verdict = variance_verdicts(report_of(8 * sampling, 1, 8 * between))
     assert (verdict.answer, "prompts_per_step" in verdict.advice) == (answer, advised)
+
+
+@pytest.mark.parametrize(
+    ("sampling", "answer", "tone"),
+    [
+        ((0.5, 0.6, 0.7), "Yes", "good"),
+        ((0.92, 0.93, 0.94), "About the same", "unclear"),
+        ((0.1, 0.2, 2.2), "Within the measurement's error", "unclear"),
+        ((1.3, 1.4, 1.5), "No", "bad"),
+    ],
+)
+def test_only_a_variance_clearly_below_that_of_uniform_groups_at_the_same_cost_is_good(sampling, answer, tone):
+    (verdict,) = variance_verdicts(report_of(8 * sampling, 1, 0, chosen=True))
+    assert (verdict.answer, verdict.tone) == (answer, tone)
+
+
+def test_a_report_from_before_the_comparison_at_the_same_cost_gets_no_verdict_from_another_reference():
+    report = report_of(12 * (0.3, 0.4), 1, 0, chosen=True)
+    del report["allocation"]["variance"]["same_cost"]
+    report["history"]["steps"][0]["variance"] = report["allocation"]["variance"]
+    assert variance_verdicts(report) == variance_charts(report) == []
+    assert "gradient variance" not in dict(summary_rows(report))
 
 
 @pytest.mark.parametrize(
@@ -114,9 +140,9 @@ def test_verdict_and_advice_go_by_the_error_of_the_measurements(sampling, betwee
 @pytest.mark.parametrize("chosen", [False, True])
 def test_a_measurement_whose_interval_says_nothing_is_left_out_with_the_reason(sampling, uniform, reason, chosen):
     """The first two are from runs of the arithmetic example."""
-    (verdict,) = target_verdicts(report := report_of(sampling, uniform, 0, chosen=chosen))
-    assert verdict.answer == "Too few measurements"
-    for text in (dict(summary_rows(report))["gradient variance"], str(verdict)):
+    verdicts = variance_verdicts(report := report_of(sampling, uniform, 0, chosen=chosen))
+    assert [verdict.answer for verdict in verdicts] == ["Too few measurements"] * (1 if chosen else 2)
+    for text in (dict(summary_rows(report))["gradient variance"], *map(str, verdicts)):
         assert (reason in text, "±" in text) == (True, False)
 
 
@@ -130,15 +156,16 @@ def test_a_measurement_is_shown_if_its_interval_tells_it_from_zero_and_from_equa
 
 
 def test_a_run_that_does_not_measure_says_so():
-    (verdict,) = target_verdicts(report := report_of((), 1, 0, measure_every=0))
-    assert verdict.answer == "Not measured"
+    verdicts = variance_verdicts(report := report_of((), 1, 0, measure_every=0))
+    assert [verdict.answer for verdict in verdicts] == ["Not measured"] * 2
     assert "learner.measure_every is 0" in dict(summary_rows(report))["gradient variance"]
 
 
 def test_without_a_given_target_no_figure_is_called_one():
-    (verdict,) = target_verdicts(report := report_of(12 * (0.3, 0.4), 1, 0, chosen=True))
+    (verdict,) = variance_verdicts(report := report_of(12 * (0.3, 0.4), 1, 0, chosen=True))
     rows = dict(summary_rows(report))
-    assert rows["gradient variance"] == "predicted 0.45, measured 0.35 ± 0.04, relative to fixed groups of 2"
+    reference = "relative to uniform groups of 2.5 at the same cost"
+    assert rows["gradient variance"] == f"predicted 0.6, measured 0.35 ± 0.05, {reference}"
     assert (verdict.answer, "target" in f"{rows} {verdict}") == ("Yes", False)
 
 

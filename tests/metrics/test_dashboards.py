@@ -74,7 +74,7 @@ def panels(name: str = "*") -> list[dict]:
 
 def test_the_overview_opens_with_throughput_variance_group_size_and_reasons() -> None:
     first = [panel["title"] for panel in panels("overview") if panel["gridPos"]["y"] == 1]
-    assert first == ["Tokens a second", "Variance against equal groups", "Rollouts a prompt", "Reasons for stopping"]
+    assert first == ["Tokens a second", "Variance at the same cost", "Rollouts a prompt", "Reasons for stopping"]
 
 
 def test_the_queries_of_a_panel_have_ids_of_their_own() -> None:

@@ -69,12 +69,13 @@ def test_the_target_takes_fewer_rollouts_than_equal_groups_and_every_stop_has_it
     assert np.mean([len(group.members) for group in groups]) < 0.85 * 15
     causes = {
         "control": "control group",
-        "variance_target": r"variance (0\.\d\d|1\.00) of its target",
-        "max_rollouts": r"max_rollouts reached, variance 1\.\d\d of its target",
+        "variance_target": "needed size reached",
+        "max_rollouts": r"max_rollouts reached, with 1\.\d\d times the planned variance",
     }
     assert {group.stop for group in groups} == causes.keys()
     for group in groups:
         assert re.fullmatch(f"stopped after {len(group.members)} rollouts: {causes[group.stop]}", group.reason)
+        assert group.stop != "variance_target" or group.variance_ratio <= 1
 
 
 def test_control_groups_do_not_distort_the_budget_variance():

@@ -7,8 +7,11 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from gvm_stream.allocator.monitoring.same_cost import UniformGroups
 from gvm_stream.allocator.monitoring.sampling import VarianceMeter
 from gvm_stream.broker.history.variance import VarianceHistory
+from gvm_stream.display.allocation import summary_rows, variance_rows
+from gvm_stream.display.report.variance import variance_charts, variance_verdicts
 from gvm_stream.wire.messages import MeasuredVariance
 from tests.support import scripted_peers as peers
 
@@ -49,6 +52,25 @@ def test_measurements_of_an_earlier_release_are_shown_until_there_are_new_ones_a
 def test_measurements_without_a_ratio_leave_the_calibration_a_number(values):
     history = history_of([replace(measurement(1), sampling=values[0], uniform=values[1])] * 5)
     assert 0 < history.calibration() < math.inf
+
+
+def test_a_measurement_is_compared_with_the_uniform_groups_that_its_batch_could_have_paid_for():
+    history = VarianceHistory()
+    for size, uniform in [(2, 1.0)] * 20 + [(4, 0.4)] * 20:
+        meter = VarianceMeter(1.0, 0.5 * uniform, 1, newest=(0.5 * uniform, 1))
+        recent = history.add(meter, measurement(0.6 * uniform), UniformGroups(size, uniform))
+        assert (recent.same_cost.predicted, recent.same_cost.measured) == pytest.approx((0.5, 0.6))
+    assert (recent.same_cost.rollouts, history.overall().same_cost.rollouts) == (4, 3)
+    assert history.overall().measured == pytest.approx(0.42)
+
+
+def test_a_history_without_the_comparison_at_the_same_cost_starts_it_with_the_next_batch():
+    stored = msgspec.to_builtins(history_of([measurement(0.2)] * 9))
+    del stored["same_cost"]
+    history = msgspec.convert(stored, VarianceHistory)
+    assert history.overall().same_cost is None
+    found = history.add(VarianceMeter(1.0, 3, 10, newest=(0.3, 1)), measurement(0.3), UniformGroups(4, 0.4))
+    assert (found.same_cost.predicted, found.same_cost.measured) == pytest.approx((0.75, 0.75))
 
 
 def staged(monkeypatch, ratio, **keys):
@@ -99,3 +121,31 @@ def test_without_a_target_measurements_steer_nothing_and_the_forecast_is_not_cal
     assert value("gvm_curriculum_strength") == report["history"]["steps"][-1]["census"]["curriculum_strength"]
     spent = sum(value("gvm_tokens_by_state_total", {"state": state}) for state in ("active", "solved", "hopeless"))
     assert spent == 3 * sum(sizes)
+
+
+def test_metrics_status_report_and_summary_show_one_reading_also_after_a_restart(monkeypatch):
+    stage, _ = staged(monkeypatch, 1.0, variance_target=0.25)
+    stage.broker.tick(stage.now)
+    report, status, value = stage.report(), stage.broker.status(stage.now), stage.metrics.registry.get_sample_value
+    recent, chart = status.variance.same_cost, variance_charts(report)[0]
+    assert recent.predicted > 2 * status.variance.predicted
+    assert value("gvm_same_cost_rollouts") == recent.rollouts
+    for name in ("predicted", "measured"):
+        figure = value("gvm_same_cost_variance", {"of": name})
+        assert figure == getattr(recent, name)
+        assert f"{name} {figure:.2g}" in variance_rows(status.variance)["variance"]
+        assert float(chart.rows[-1][chart.header.index(name)].split()[0]) == pytest.approx(figure, abs=0.01)
+    assert dict(summary_rows(report))["gradient variance"] in variance_verdicts(report)[0].text
+    for snapshot in (False, True):
+        stage.commit(snapshot=snapshot)
+        stage.restart()
+        assert stage.broker.status(stage.now).variance == status.variance
+
+
+def test_the_metrics_leave_out_a_measurement_whose_interval_is_too_wide(monkeypatch):
+    stage, _ = staged(monkeypatch, 1e-3)
+    stage.broker.tick(stage.now)
+    variance, value = stage.broker.status(stage.now).variance, stage.metrics.registry.get_sample_value
+    assert variance.same_cost.margin > variance.same_cost.measured
+    for metric in ("gvm_same_cost_variance", "gvm_relative_variance"):
+        assert all(math.isnan(value(metric, {"of": of})) for of in ("measured", "measured_low", "measured_high"))
