@@ -80,7 +80,7 @@ def variance_rows(variance: RelativeVariance | None) -> dict[str, str]:
         return {}
     rows = {"variance": at_same_cost(variance.same_cost) if variance.same_cost else NOT_KNOWN}
     if variance.target:
-        rows["target"] = f"{variance.target:g}; {variances(variance)}"
+        rows["target"] = f"{variance.target:g}; in its unit, {variances(variance)}"
     return rows
 
 

@@ -38,9 +38,7 @@ no signal    groups whose advantages are all 0; unsolved: without a success
 lag          batches between the policy that sampled and the one trained
 ESS          effective sample size of the importance weights; 1 is on-policy
 mismatch     mean |log-prob of the learner - log-prob at sampling|
-variance     of the gradient; under the adaptive rule or a target, uniform
-             groups at the same cost have 1
-target       the same in its unit: groups of rollouts_per_prompt have 1
+variance     of the gradient; if relative, uniform groups of equal cost have 1
 noise/signal gradient variance over the squared norm of the mean gradient
 gain         reward variance or gradient precision per token, over that of
              uniform sampling; it is not the speed of learning
