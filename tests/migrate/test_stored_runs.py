@@ -109,7 +109,10 @@ def replayed_to_its_batch(stored, prompts):
     def coefficients(groups):
         return [group.weight * member.coefficient for group in groups for member in group.members]
 
-    assert [(g.prompt, g.reason) for g in replayed] == [(g.prompt, g.reason) for g in written]
+    def stops(groups):
+        return [(group.prompt, len(group.members), group.stop, group.variance_ratio) for group in groups]
+
+    assert stops(replayed) == stops(written)
     assert coefficients(replayed) == pytest.approx(coefficients(written))
     return state, replayed
 
