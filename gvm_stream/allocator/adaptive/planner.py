@@ -42,7 +42,7 @@ from gvm_stream.allocator.adaptive.subsampling import Subsampling, WorkSums
 from gvm_stream.allocator.adaptive.variance import PromptEvidence, predicted_variance
 from gvm_stream.allocator.arrays import Bools, Floats, Ints
 from gvm_stream.allocator.coefficients import rloo, weighted_rloo
-from gvm_stream.allocator.costs import Costs, TimeModel
+from gvm_stream.allocator.costs import TimeModel
 from gvm_stream.allocator.estimates.table import Estimates
 from gvm_stream.allocator.objectives import Objective, Own, Power
 from gvm_stream.allocator.open_group import Missing, OpenBatch, OpenGroup, PlannedGroup
@@ -202,9 +202,8 @@ class AdaptivePlanner(GroupPlanner):
         return math.ceil(self.exact_total[0] / stats.max_rollouts) if self.exact_total else 1
 
     def _time(self, stats: PromptStats) -> TimeModel | None:
-        if isinstance(given := self.policy.training_cost, str):
-            return stats.time
-        return self.time_model(Costs(generated_token=1, trained_token=given))
+        given = self.policy.given_costs()
+        return self.time_model(given) if given else stats.time
 
     def _prompt_costs(self, stats: PromptStats) -> Floats:
         """Return the cost of each group before its first rollout, in generated tokens."""

@@ -34,6 +34,7 @@ from gvm_stream.allocator.adaptive.curriculum import curriculum_weights, prefere
 from gvm_stream.allocator.adaptive.subsampling import Subsampling
 from gvm_stream.allocator.adaptive.variance import PromptEvidence, predicted_variance
 from gvm_stream.allocator.arrays import Floats, Ints
+from gvm_stream.allocator.costs import Costs
 from gvm_stream.allocator.policies.base import Capabilities, Policy, PromptStats, register
 from gvm_stream.allocator.types import Scored
 
@@ -95,6 +96,12 @@ class Adaptive(Policy, frozen=True, kw_only=True):
             learned_estimates=True,
             uses_costs=self.training_cost == "auto",
         )
+
+    def given_costs(self) -> Costs | None:
+        """Return the costs that `training_cost` stands for; None with `auto`."""
+        if isinstance(self.training_cost, str):
+            return None
+        return Costs(generated_token=1, trained_token=self.training_cost)
 
     def preferences(self, stats: PromptStats, strata: Ints) -> Floats:
         """Return the curriculum weights at full strength [B], whose mean is 1 in each stratum."""

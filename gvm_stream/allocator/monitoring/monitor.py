@@ -116,9 +116,8 @@ class Monitor:
         if not self._compared:
             return None
         planner = self._planner
-        costs = planner.costs or Costs(generated_token=1)
-        if isinstance(planner.policy, Adaptive) and not isinstance(planner.policy.training_cost, str):
-            costs = Costs(generated_token=1, trained_token=planner.policy.training_cost)
+        given = planner.policy.given_costs() if isinstance(planner.policy, Adaptive) else None
+        costs = given or planner.costs or Costs(generated_token=1)
         return uniform_at_same_cost(self._compared, planner.time_model(costs))
 
     def gain(self) -> Gain:
