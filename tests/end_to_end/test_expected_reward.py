@@ -90,13 +90,8 @@ def whole_run(keys, shares, wrong_verdicts, policy, batches=100, seed=0):
 
 @pytest.mark.parametrize("task", GUESSES)
 def test_a_whole_run_of_adaptive_ends_at_the_best_answer(task):
-    assert whole_run({"run.recipe": "recommended-5", "allocation.objective": "mean"}, *GUESSES[task]) > 0.9
-
-
-@pytest.mark.parametrize("task", ["a guess among four", "a guess that starts wrong"])
-def test_the_root_of_the_pass_rate_keeps_three_poor_guesses(task):
-    best = 0.55**2 / (0.55**2 + 3 * 0.15**2)  # maximises 0.55 sqrt(p) + 0.45 sqrt((1 - p) / 3)
-    assert whole_run({"run.recipe": "recommended-5"}, *GUESSES[task]) == pytest.approx(best, abs=0.08)
+    keys = {"allocation.objective": "mean"} if task == "a guess between two" else {}
+    assert whole_run({"run.recipe": "recommended-5"} | keys, *GUESSES[task]) > 0.9
 
 
 def test_the_root_of_the_pass_rate_keeps_a_close_second_guess():

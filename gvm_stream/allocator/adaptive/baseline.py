@@ -24,10 +24,10 @@ from gvm_stream.reward_signal import SAME_REWARD
 if TYPE_CHECKING:  # `policies` imports the rule, to register it
     from gvm_stream.allocator.policies.base import PromptStats
 
-MIN_BASELINE, MAX_MIN_BASELINE = 0.1, 0.5
-"""Bounds on the baseline below which 0 takes its place. Failures then have no gradient, which saves their training for
-less variance than subsampling would add. A baseline near 1 is never raised to it: a model with a high pass rate would
-get only negative advantages, which wreck it if rollouts are off-policy."""
+MIN_BASELINE = 0.1
+"""Baseline below which 0 takes its place. Failures then have no gradient, which saves their training. A baseline near 1
+is never raised to it: a model with a high pass rate would get only negative advantages, which wreck it if rollouts are
+off-policy."""
 
 
 def norm_ratios(stats: PromptStats) -> Floats:
@@ -54,7 +54,7 @@ class PriorBaseline(msgspec.Struct, frozen=True):
     offset: float = 1.0
     """Random number from 0 to 1, for the group's subsampling. Up to journal revision 5, it rounds a baseline near 1."""
     min_coefficient: float = 0.0
-    """Coefficient, as a share of the gap, below which a usual failure would be subsampled."""
+    """Raises `MIN_BASELINE`, in some stored plans of journal revision 6. New plans have 0."""
 
     def coefficients(self, rewards: Sequence[float], successes: Sequence[bool], weights: Sequence[float]) -> Floats:
         """Return the weighted advantages w (r - baseline) [n] of a complete group, in launch order."""
@@ -80,8 +80,8 @@ class PriorBaseline(msgspec.Struct, frozen=True):
         unexplained = (of_others * (1 - of_others) - explained) * (total + 1 + others) / (total + 2)
         slope = others * explained / step / (unexplained + others * explained)
         low, high = mean - slope * of_others, mean + slope * (1 - of_others)
-        odds = self.min_coefficient * (others + 1)  # up to these odds, 0 has the least variance for its cost
-        return 0.0 if low < min(max(odds / (1 + odds), MIN_BASELINE), MAX_MIN_BASELINE) else low, high
+        odds = self.min_coefficient * (others + 1)
+        return 0.0 if low < min(max(odds / (1 + odds), MIN_BASELINE), 0.5) else low, high
 
 
 def _mean_of_others(values: Floats, weights: Floats) -> Floats:

@@ -1,11 +1,7 @@
 """The curriculum of the adaptive rule: which prompts it prefers, and how strongly.
 
     signal      = E[p (1 - p)], plus the variance of graded rewards among successes and among failures
-    value       = signal, of which the first part counts by 1 - p
-    preference  = the share that a prompt keeps + factor * (value / tokens ** COST_POWER) ** exponent
-
-The value is highest at p = 1/3. A prompt that succeeds more often than not has the right greedy answer already, so more
-training only sharpens it. One that mostly fails has yet to get there, and loses its signal if the model sharpens first.
+    preference  = the share that a prompt keeps + factor * (signal / tokens ** COST_POWER) ** exponent
 
 The strength is from 0 to 1, and follows the gain in signal per token that the preferences are expected to have.
 """
@@ -30,11 +26,9 @@ COST_POWER = 0.75
 MIN_PREFERENCE, MAX_PREFERENCE = 0.02, 16.0
 """Bounds on the weight of a prompt, relative to the average one."""
 KEPT_SHARE = 0.6
-"""Weight that the prompts with the highest value keep however long their responses are, so that no task is starved."""
+"""Weight that the prompts with the most signal keep however long their responses are, so that no task is starved."""
 MAX_SIGNAL = 0.25
 """Signal of the pass rate 1/2. No outlier among graded rewards counts for more."""
-VALUE_SCALE = 27 / 16
-"""Factor with which the value of the pass rate 1/3 is `MAX_SIGNAL` too."""
 STRENGTH_GAINS = 1.05, 1.25
 """Gains at which the curriculum begins, and at which it has its full strength."""
 
@@ -42,14 +36,13 @@ STRENGTH_GAINS = 1.05, 1.25
 def preferences(stats: PromptStats, strata: Ints, exponent: float) -> Floats:
     """Return the curriculum weights at full strength [B], whose mean is 1 in each stratum. A success counts the same in
     every task, whatever its reward."""
-    value, as_hard = _value(stats), _share_as_hard(stats, exponent)
-    per_cost = (value / (stats.cost + stats.group_cost / 2) ** COST_POWER) ** exponent
-    found = np.empty(len(value))
+    signal, as_hard = _signal(stats), _share_as_hard(stats, exponent)
+    value, found = (signal / (stats.cost + stats.group_cost / 2) ** COST_POWER) ** exponent, np.empty(len(signal))
     for own in (strata == stratum for stratum in np.unique(strata)):
-        kept = MIN_PREFERENCE + KEPT_SHARE * (value[own] / value[own].max()) ** exponent
+        kept = MIN_PREFERENCE + KEPT_SHARE * (signal[own] / signal[own].max()) ** exponent
         more, most = np.maximum(as_hard[own] - kept, 0), HARD_SHARE * (1 - kept).sum()
         kept += more * most / max(more.sum(), most)
-        found[own] = kept + capped_shares(per_cost[own], (1 - kept).sum(), MAX_PREFERENCE - kept)
+        found[own] = kept + capped_shares(value[own], (1 - kept).sum(), MAX_PREFERENCE - kept)
     return found
 
 
@@ -73,11 +66,6 @@ def strength_at(gain: float) -> float:
 
 def _signal(stats: PromptStats) -> Floats:
     return np.minimum(stats.posterior.reward_variance() + (stats.grades.within if stats.grades else 0), MAX_SIGNAL)
-
-
-def _value(stats: PromptStats) -> Floats:
-    of_outcome = stats.posterior.reward_variance() * (1 - stats.posterior.mean()) * VALUE_SCALE
-    return np.minimum(of_outcome + (stats.grades.within if stats.grades else 0), MAX_SIGNAL)
 
 
 def _share_as_hard(stats: PromptStats, exponent: float) -> Floats:

@@ -39,33 +39,15 @@ def mean_size(groups):
     return fmean(len(group.members) for group in groups)
 
 
-def noisy_and_quiet(pool):
-    groups = pool.groups(40)
+def test_noisy_prompts_get_more_groups_and_larger_ones_and_each_stops_at_its_target():
+    groups = (pool := Pool()).groups(40)
     noisy = [group for group in groups if 0.25 < pool.rate(group) < 0.75]
-    return noisy, [group for group in groups if not 0.02 < pool.rate(group) < 0.98]
-
-
-def test_noisy_prompts_get_more_groups():
-    noisy, quiet = noisy_and_quiet(Pool())
+    quiet = [group for group in groups if not 0.02 < pool.rate(group) < 0.98]
     assert len(noisy) / len({g.prompt for g in noisy}) > 2 * len(quiet) / len({g.prompt for g in quiet})
-
-
-def test_noisy_prompts_get_larger_groups_where_all_prompts_count_the_same():
-    noisy, quiet = noisy_and_quiet(Pool(options={"curriculum": 0}))
     assert mean_size(noisy) > 1.3 * mean_size(quiet)
-
-
-def test_each_group_stops_at_its_target_and_the_batch_keeps_its_rollouts():
-    groups = Pool().groups(40)
     assert {1, 2, 3} <= {len(group.members) for group in groups}
     assert Counter(group.stop for group in groups).keys() == {"variance_target", "control"}
     assert sum(len(group.members) for group in groups) / 40 == pytest.approx(32, rel=0.1)
-
-
-def test_prompts_that_mostly_fail_are_preferred_to_those_that_mostly_succeed():
-    pool = Pool([0.3, 0.7, 0.0, 1.0] * 24)
-    drawn = Counter(map(pool.rate, pool.groups(40, after=40)))
-    assert drawn[0.3] > 2 * drawn[0.7] > 2 * drawn[1.0]
 
 
 def test_costly_prompts_get_larger_groups_and_the_batch_keeps_its_rollouts():

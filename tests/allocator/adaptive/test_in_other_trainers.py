@@ -75,8 +75,7 @@ def test_rollouts_go_to_prompts_with_mixed_outcomes_and_the_logs_say_so(loop):
     assert {len(ids) for ids, _, _ in steps} == {32} or isinstance(made, Thinning)
     logged = {name.removeprefix("allocation/"): value for name, value in made.allocator.metrics().items()}
     assert 1 < logged["gain_low"] < logged["gain"] < logged["gain_high"] < 5
-    assert logged["prompts/hopeless"] >= 6
-    assert logged["prompts/solved"] >= 2  # most are sampled too seldom to be known as solved
+    assert min(logged["prompts/solved"], logged["prompts/hopeless"]) >= 6
     sizes = Counter(steps[-1][0]).values()
     assert [logged[f"rollouts/{of}"] for of in ("min", "mean", "max")] == [min(sizes), np.mean([*sizes]), max(sizes)]
 

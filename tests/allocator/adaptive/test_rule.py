@@ -88,14 +88,9 @@ def test_only_the_expected_outcome_of_a_nearly_hopeless_prompt_has_no_gradient(w
     assert (baseline.coefficients([0.7] * size, [True] * size, weights) > 0).all()
 
 
-@pytest.mark.parametrize("least", [0.15, 0.3, 0.5])
-def test_failures_have_no_gradient_where_that_beats_subsampling_them(least):
-    for p in np.arange(0.02, 0.5, 0.02):
-        b = np.linspace(0, p, 200)
-        of_failures = np.where(b < least, 2 * b * least, b**2 + least**2)  # variance plus cost, at the best q
-        best = b[(p * (1 - b) ** 2 + (1 - p) * of_failures).argmin()]
-        low, _ = PriorBaseline(100 * p, 100 * (1 - p), 0, 1, min_coefficient=least).endpoints(0)
-        assert (low == 0) == (best == 0)
+def test_a_stored_plan_keeps_its_higher_bound_for_a_baseline_of_zero():
+    stored, new = (PriorBaseline(20, 80, 0, 1, min_coefficient=least).endpoints(0)[0] for least in (0.3, 0))
+    assert (stored, new) == (0, pytest.approx(0.2))
 
 
 def test_without_a_target_a_group_gets_a_further_round_only_for_a_large_surprise():

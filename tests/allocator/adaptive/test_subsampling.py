@@ -41,7 +41,7 @@ def test_the_gradient_is_exact_over_all_outcomes_and_all_choices_of_rollouts(pri
     outcomes = [scored(r, tokens=t, energy=e) for r, t, e in zip(rewards, (3, 40, 10), (9, 0.1, 1), strict=True)]
     evidence, slopes = PromptEvidence(*prior, 10, 1, 1, 1, 1, 0, 1, 1), (1, 0.5, 0.7, 0.3, 0.2)
     for scale, (price, prompt_tokens) in product((1, 12, 30), ((0.03, 0), (0.3, 25))):
-        baseline = PriorBaseline(*prior, -1.0, 2.5, 0.7, min_coefficient=price)
+        baseline = PriorBaseline(*prior, -1.0, 2.5, 0.7)
         second, mean = Subsampling(price, prompt_tokens, 20.0, 0.0), np.zeros(3)
         rule = TargetRule(evidence, slopes, scale, 1, 4, True, -0.3, baseline, second, slack)
         for path, _ in ends(rule, outcomes):
