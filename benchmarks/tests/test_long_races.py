@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from benchmarks.quality.long_races import curves, noisy, precision, savings
+from benchmarks.quality.long_races import curves, noisy, own_gain, precision, savings
 from benchmarks.quality.long_races.control import keys_of_control, verdicts
 from benchmarks.quality.long_races.gpu_seconds import rates
 from benchmarks.quality.long_races.results import read, saving, with_checkpoints
@@ -74,6 +74,18 @@ def test_the_readme_has_the_savings_of_the_recorded_runs():
 
 def test_the_manual_has_the_recorded_runs_in_bfloat16():
     assert precision.table(RACES.with_name("precision.jsonl")) in MANUAL
+
+
+def test_the_manual_has_the_recorded_race_against_the_control():
+    recorded = RACES.with_name("own_gain.jsonl")
+    assert [json.loads(line)["trial"] for line in recorded.read_text().splitlines()] == [*map(str, own_gain.trials())]
+    assert f"\n\n{own_gain.headline(recorded)}\n\n" in MANUAL
+    assert f"\n\n{own_gain.table(recorded)}\n\n" in MANUAL
+
+
+def test_the_cost_of_a_run_counts_its_prompts_and_its_training():
+    run = {"tokens": 100, "prompt_tokens": 10, "trained_tokens": 50}
+    assert [own_gain.priced({1: run}, cost)[1]["cost"] for cost in (2, 0.5)] == [204, 129]
 
 
 def test_random_words_stand_before_every_step_and_leave_the_answer_alone():
