@@ -7,6 +7,8 @@ import sys
 
 import pytest
 
+from gvm_stream.verify.code.jail import namespaces
+from gvm_stream.verify.code.jail.usage import PROCESSES
 from gvm_stream.verify.code.jail_process import Confinement
 from gvm_stream.verify.code.system_calls import compile_filter
 from tests.support.programs import PATIENT, cases, confine_by, failure
@@ -161,8 +163,26 @@ def test_processes_and_files_end_with_the_program(program, reason):
 
 def test_in_namespaces_a_fork_bomb_costs_only_its_own_verdict(monkeypatch):
     confine_by("namespaces", monkeypatch)
-    said = failure("import os\nwhile True:\n    try:\n        os.fork()\n    except OSError:\n        pass")
+    # It ends at 1,024 processes, so that a failure of this test does not take the machine with it.
+    said = failure("import os, time\nfor _ in range(10):\n try: os.fork()\n except OSError: pass\ntime.sleep(99)")
     assert "processes" in said or "time" in said
+
+
+@pytest.mark.skipif(namespaces.LINUX < (6, 14), reason="this kernel has one pid_max for all namespaces")
+def test_in_namespaces_the_kernel_refuses_further_processes_even_to_root(monkeypatch):
+    confine_by("namespaces", monkeypatch)
+    script = """
+import os
+from gvm_stream.verify.code.jail import namespaces
+namespaces._become_first_process()
+namespaces._limit_process_ids()
+for children in range(1000):  # each keeps its id, since none is reaped
+    try: os.fork() or os._exit(0)
+    except BlockingIOError: break
+print(children)
+"""
+    children = int(subprocess.check_output([sys.executable, "-c", script]))
+    assert PROCESSES <= children < namespaces.RESERVED_PIDS + PROCESSES
 
 
 @pytest.mark.usefixtures("method")

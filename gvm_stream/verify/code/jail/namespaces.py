@@ -28,11 +28,7 @@ class Namespaces:
         self._scratch = scratch
         self._own_shared_memory = not any(path.startswith(SHARED_MEMORY) for path in visible)
         _become_first_process()
-        mount("none", "/", MS_REC | MS_PRIVATE)
-        mount("proc", "/proc", MS_NOSUID | MS_NODEV | MS_NOEXEC)
-        # Root is exempt from RLIMIT_NPROC. Before Linux 6.14, pid_max is that of the whole machine.
-        if LINUX >= (6, 14) and os.access("/proc/sys/kernel/pid_max", os.W_OK):
-            write("/proc/sys/kernel/pid_max", str(RESERVED_PIDS + PROCESSES))
+        _limit_process_ids()
         _build_root(scratch, visible)
         _change_root(scratch)
         _make_read_only()
@@ -73,6 +69,18 @@ def _become_first_process() -> None:
     if first := os.fork():
         os._exit(os.waitpid(first, 0)[1] != 0)
     prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+    mount("none", "/", MS_REC | MS_PRIVATE)
+    mount("proc", "/proc", MS_NOSUID | MS_NODEV | MS_NOEXEC)
+
+
+def _limit_process_ids() -> None:
+    """Make the kernel refuse further processes in this namespace, because root is exempt from RLIMIT_NPROC."""
+    if LINUX < (6, 14):  # pid_max is that of the whole machine
+        return
+    try:  # os.access cannot tell, since it ignores our capabilities in the namespace
+        write("/proc/sys/kernel/pid_max", str(RESERVED_PIDS + PROCESSES))
+    except OSError:  # a container may forbid it, and the supervisor still counts the processes
+        return
 
 
 def _build_root(root: str, visible: list[str]) -> None:
