@@ -174,14 +174,22 @@ def test_the_adaptive_rule_keeps_the_steps_epochs_and_batches_of_any_configurati
 
 @pytest.mark.parametrize(("scale_rewards", "shuffle"), [("group", True), ("none", True), ("group", False)])
 def test_one_argument_moves_the_rollouts_to_the_rows_with_mixed_outcomes_and_resumes(scale_rewards, shuffle) -> None:
+    sampled_rows = []
+
+    def recorded(number, completion_ids, **_):
+        sampled_rows.extend(number)
+        return mostly_dead(number, completion_ids)
+
     options = ADAPTIVE | {"rows": ROWS.repeat(4), "per_device_train_batch_size": 12, "scale_rewards": scale_rewards}
     options |= {"max_steps": 40, "save_strategy": "steps", "save_steps": 37, "learning_rate": 1e-6}
-    options |= {"shuffle_dataset": shuffle}
+    options |= {"shuffle_dataset": shuffle, "rewards": [recorded]}
     (whole := build(**options)).train()
     logs = whole.state.log_history[-11:-1]
     dead = [sum(entry[f"allocation/token_share/{state}"] for state in ("solved", "hopeless")) for entry in logs]
     assert np.mean(dead) < (0.5 if shuffle else 0.6)  # three quarters without the argument
-    assert logs[-1]["allocation/prompts/solved"] + logs[-1]["allocation/prompts/hopeless"] >= (8 if shuffle else 4)
+    assert np.mean(np.equal(sampled_rows, 0)) > 0.75  # a quarter without the argument
+    known = logs[-1]["allocation/prompts/solved"] + logs[-1]["allocation/prompts/hopeless"]
+    assert known >= 4  # the other dead rows are sampled too seldom to be known as such
     assert 0 < np.abs(whole._logs["advantages"]).max() < 20
     (resumed := build(**options)).train("out/checkpoint-37")
     assert_same(resumed, whole)
