@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from benchmarks.common import sources
 from benchmarks.common import tasks as real
 from benchmarks.common.sources import Row
-from benchmarks.quality.long_races import instructions
+from benchmarks.quality.long_races import instructions, recall
 from benchmarks.quality.long_races.noisy import warm_up as with_words
 from benchmarks.quality.long_races.noisy import warm_up_in_bfloat16, with_dead_prompts
 from benchmarks.quality.long_races.rewards import same_result, same_text
@@ -94,6 +94,11 @@ def noisy_bfloat16(folder: Path) -> Splits:
     return noisy(folder)
 
 
+def facts(folder: Path) -> Splits:
+    """Return the keys of `recall`. Each split has its own prefixes."""
+    return Splits(recall.training_rows(), recall.heldout_rows("67"), recall.heldout_rows("89"), [])
+
+
 def constraints(folder: Path) -> Splits:
     """Return the prompts of `instructions`. Each split has its own topics."""
     return Splits(instructions.training_rows(), instructions.tuning_rows(), instructions.proof_rows(), [])
@@ -123,6 +128,7 @@ TASKS = {
     "noisy": NOISY,
     "noisy_dead": NOISY._replace(pool=with_dead_prompts),
     "noisy_bfloat16": NOISY._replace(read=noisy_bfloat16, warm_up=warm_up_in_bfloat16),
+    "recall": Task(facts, same_result, 16, ARITHMETIC_MODEL, recall.warm_up, sampled_prompts=64),
     "skills": Task(skills, instructions.follows, 32, warm_up=SKILLS_WARM_UP, sampled_prompts=120),
     "instructions": Task(constraints, instructions.follows, 48, real.MODEL, sampled_prompts=24),
     "slots": Task(slots, SLOTS.reward, SLOTS.max_tokens, real.MODEL, sampled_prompts=64),
