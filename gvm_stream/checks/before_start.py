@@ -25,6 +25,7 @@ from gvm_stream.dependencies.installed import install_advice
 from gvm_stream.errors import ConfigError
 from gvm_stream.estimators.base import Advantage
 from gvm_stream.methods import load_methods
+from gvm_stream.models.dtypes import runs_in_float16
 from gvm_stream.models.files import (
     ADAPTER,
     holder_of,
@@ -69,6 +70,7 @@ def check_models(config: Config) -> None:
     check_quantization(config, models_of(config))
     for key, source in models_of(config).items():
         _check_files(key, source)
+        _check_float16(config, key, source)
     check_room(config, max_positions(text_settings(config.model.source)))
     check_template(config)
     check_images(config)
@@ -243,6 +245,19 @@ def _check_adapter(config: Config) -> None:
         )
     if learner.lora_alpha != adapter.get("lora_alpha"):
         log.warning("%s lora_alpha = %s, which holds in place of learner.lora_alpha", what, adapter.get("lora_alpha"))
+
+
+def float16_suits(config: Config) -> bool:
+    """Return whether the policy, and every other model that the learner loads, can be computed in float16."""
+    return all(runs_in_float16(source) for source in models_of(config).values())
+
+
+def _check_float16(config: Config, key: str, source: str) -> None:
+    if config.model.dtype == "float16" and not runs_in_float16(source):
+        raise ConfigError(
+            f'model.dtype = "float16" is incompatible with {key} = {source!r}: models of the type '
+            f'{text_settings(source)["model_type"]} overflow in it; expected "float32" or "bfloat16"'
+        )
 
 
 def needs_bfloat16_on_vllm(source: str) -> bool:

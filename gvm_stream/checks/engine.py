@@ -9,6 +9,7 @@ from gvm_stream.config import Config
 from gvm_stream.config.sampling import max_kept
 from gvm_stream.config.stream import REPORT_BYTES
 from gvm_stream.errors import ConfigError
+from gvm_stream.models.dtypes import has_16_bits
 from gvm_stream.models.files import ADAPTER, base_of, read_settings
 from gvm_stream.models.quantization import stored_quantization
 
@@ -45,7 +46,7 @@ def adapter_problem(config: Config) -> str:
 
 
 def vllm_holds_4_bits(dtype: str) -> bool:
-    return dtype == "bfloat16" and find_spec("vllm_bnb_plugin") is not None
+    return has_16_bits(dtype) and find_spec("vllm_bnb_plugin") is not None
 
 
 def _vllm_problem(config: Config) -> str:

@@ -20,7 +20,7 @@ class ModelSection(Section, frozen=True, dict=True, kw_only=True, forbid_unknown
         ),
     ]
     dtype: Annotated[
-        Literal["auto", "float32", "bfloat16"],
+        Literal["auto", "float32", "bfloat16", "float16"],
         Meta(
             description="Data type in which producers and learner compute. The learner keeps its own weights in "
             "float32. auto: bfloat16 if the learner runs on GPUs of compute capability 8.0 or more, else "
