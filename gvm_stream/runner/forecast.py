@@ -20,9 +20,8 @@ from gvm_stream.errors import GvmStreamError
 from gvm_stream.gpu_info import BFLOAT16, Gpu
 from gvm_stream.models.files import small_files, text_settings
 from gvm_stream.runner.gpus.fitting import LORA_RANK, Keys, changed
-from gvm_stream.runner.gpus.rates import frozen_models
-from gvm_stream.runner.gpus.timing import batch_seconds, sampling_seconds, shares_gpus, training_seconds
-from gvm_stream.runner.gpus.updates import ADAPTER_SLOWDOWN, UpdateSeconds
+from gvm_stream.runner.gpus.timing import BatchSeconds, batch_seconds, shares_gpus, trained_share
+from gvm_stream.runner.gpus.updates import UpdateSeconds
 from gvm_stream.runner.lengths import mean_length
 from gvm_stream.runner.setup.workload import CPU_SPEED, LEARNER_PASSES, MIN_BATCH_S
 from gvm_stream.sizing.disk_needs import run_bytes
@@ -37,8 +36,6 @@ OPTIMIZER_TOKENS, DECODING_TOKENS, NEW_PROMPT_TOKENS = 200, 16, 24
 that a prompt does not share with others."""
 OTHER_BYTES = 10 << 20
 """Assumed size of the journal, the prompts and the logs."""
-SUBSAMPLED_SHARE = 0.6
-"""Assumed share of its tokens that the adaptive rule trains on if training takes time (docs/results.md)."""
 WORTH_SAYING = 0.85
 """Share of the time below which a setting is named."""
 
@@ -98,29 +95,19 @@ def _sentences(config: Config, gpus: Sequence[Gpu], prompts: int) -> list[str]:
 
 def _on_gpus(config: Config, shape: Shape, gpus: Sequence[Gpu]) -> tuple[float, float]:
     """Return the seconds of a batch with its weight update, and those of sampling it."""
-    on, shared, every = (config, shape, gpus[0]), shares_gpus(config, len(gpus)), config.learner.publish_every
-    update = UpdateSeconds.of(*on, SharedMemory.here(), shared=shared)
-    sampling = sampling_seconds(*on, config.run.producers, shared=shared) * (
-        1 + ADAPTER_SLOWDOWN * config.sends_adapters
-    )
-    training = _trained_share(config) * training_seconds(*on, config.learner.ranks or 1)
-    batch = batch_seconds(config, training, sampling, shared=shared)
-    return max(batch + update.stall(config) / every, update.background / every), sampling
+    shared = shares_gpus(config, len(gpus))
+    batch = BatchSeconds.of(config, shape, gpus[0], shared=shared)
+    update = UpdateSeconds.of(config, shape, gpus[0], SharedMemory.here(), shared=shared)
+    return update.added_to(batch.total, config), batch.sampling
 
 
 def _on_cpu(config: Config, shape: Shape) -> tuple[float, float]:
     learner, cap, token_s = config.learner, config.sampling.max_tokens, shape.parameters / CPU_SPEED
     tokens = config.allocation.prompts_per_step * NEW_PROMPT_TOKENS + step_budget(config.allocation) * mean_length(cap)
     sampling = (tokens / config.run.producers + DECODING_TOKENS * cap) * token_s / config.producer.threads
-    passes = (LEARNER_PASSES + bool(learner.kl_coefficient)) * _trained_share(config) * tokens * token_s
+    passes = (LEARNER_PASSES + bool(learner.kl_coefficient)) * trained_share(config) * tokens * token_s
     steps = learner.mini_batches * OPTIMIZER_TOKENS * trained_parameters(config, shape) / CPU_SPEED
     return MIN_BATCH_S + batch_seconds(config, (passes + steps) / learner.threads, sampling), sampling
-
-
-def _trained_share(config: Config) -> float:
-    rule = config.allocation
-    subsamples = rule.policy == "adaptive" and rule.options.get("training_cost") != 0 and not frozen_models(config)
-    return SUBSAMPLED_SHARE if subsamples else 1.0
 
 
 def _shortcuts(config: Config, gpus: Sequence[Gpu]) -> Iterator[tuple[str, Keys]]:

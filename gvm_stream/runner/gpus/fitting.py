@@ -11,13 +11,13 @@ from typing import Any
 
 from msgspec.structs import force_setattr, replace
 
-from gvm_stream.checks.before_start import needs_bfloat16_on_vllm
+from gvm_stream.checks.before_start import float16_suits, needs_bfloat16_on_vllm
 from gvm_stream.checks.engine import adapter_problem
 from gvm_stream.config import Config
-from gvm_stream.gpu_info import BFLOAT16, Gpu
+from gvm_stream.gpu_info import BFLOAT16, FLOAT16, Gpu
 from gvm_stream.runner.gpus.assignment import MIN_SLOTS, DoesNotFit, has_local_engines
 from gvm_stream.runner.gpus.free_memory import assign_free
-from gvm_stream.runner.gpus.timing import batch_seconds, sampling_seconds, training_seconds
+from gvm_stream.runner.gpus.timing import BatchSeconds, batch_seconds
 from gvm_stream.sizing.memory_needs import PREFILL_OPTION, Shape, engine_devices
 
 Keys = dict[str, Any]
@@ -26,6 +26,7 @@ MIN_TOKENS, SHORT_PREFILL = 1024, 2048
 MIN_SLOTS_QUANTIZED = 8
 """Fewest slots for a 4-bit model, after which no remedy is left."""
 PREFILL = f"producer.engine_options.{PREFILL_OPTION}"
+RECOMPUTE = "learner.gradient_checkpointing"
 WORTH_A_KEY = 1.02
 """Speed-up from which a size is lowered although it fits."""
 WORTH_SAYING = 1.15
@@ -86,20 +87,11 @@ def _changed_keys(config: Config, keys: Keys) -> Keys:
 
 def _remedies(config: Config, gpus: Sequence[Gpu], fixed: Container[str]) -> Iterator[Keys]:
     """Yield what saves memory, the least drastic first."""
-    recompute: Keys = {"learner.gradient_checkpointing": True}
-    activations, state = {"learner.offload_activations": True}, {"learner.offload_state": True}
-    savings = [{}, recompute, recompute | activations, recompute | state, recompute | activations | state]
-    types: list[Keys] = [{}]
-    if any(gpu.capability < BFLOAT16 for gpu in gpus):
-        in_vllm = config.producer.engine == "vllm"
-        if in_vllm:
-            types = [] if needs_bfloat16_on_vllm(config.model.source) else [{"model.dtype": "float32"}]
-        if not (config.producer.engine_options or config.producer.weights == "nccl"):  # torch emulates bfloat16
-            types.append({"model.dtype": "bfloat16"} | ({"producer.engine": "transformers"} if in_vllm else {}))
-    else:
-        types.append({"model.dtype": "bfloat16"})
+    activations: Keys = {RECOMPUTE: True, "learner.offload_activations": True}
+    state: Keys = {RECOMPUTE: True, "learner.offload_state": True}
+    savings = [{}, activations, state, activations | state]
     lora, seen = {"learner.lora_rank": config.learner.lora_rank or LORA_RANK}, []
-    for bits, dtype, adapter in product(_fewer_bits(config), types, ({}, lora)):
+    for bits, dtype, adapter in product(_fewer_bits(config), _types(config, gpus), ({}, lora)):
         for engine, saving in product(_engines(changed(config, bits | dtype | adapter)), savings):
             keys = _changed_keys(config, bits | dtype | adapter | engine | saving)
             if "producer.engine" in keys and config.producer.device == "cpu":  # which vLLM disregards
@@ -107,6 +99,30 @@ def _remedies(config: Config, gpus: Sequence[Gpu], fixed: Container[str]) -> Ite
             if keys not in seen and not any(key in fixed for key in keys):
                 seen.append(keys)
                 yield keys
+
+
+def native_dtype(config: Config, gpus: Sequence[Gpu]) -> str:
+    """Return the fastest type in which all these GPUs can compute the run's models."""
+    oldest = min(gpu.capability for gpu in gpus)
+    if oldest >= BFLOAT16:
+        return "bfloat16"
+    return "float16" if oldest >= FLOAT16 and float16_suits(config) else "float32"
+
+
+def _types(config: Config, gpus: Sequence[Gpu]) -> list[Keys]:
+    """Return the types to try, each with its engine. On GPUs without bfloat16, the transformers engine can do what
+    vLLM cannot: it has kernels for all heads, and torch emulates bfloat16."""
+    producer, native = config.producer, native_dtype(config, gpus)
+    types: list[Keys] = [{"model.dtype": dtype} for dtype in (config.model.dtype, native)]
+    if native == "bfloat16":
+        return types
+    with_emulated = [*types, {"model.dtype": "bfloat16"}]
+    if producer.engine != "vllm":
+        return with_emulated
+    in_vllm = [] if needs_bfloat16_on_vllm(config.model.source) else types
+    if producer.engine_options or producer.weights == "nccl":
+        return in_vllm
+    return in_vllm + [keys | {"producer.engine": "transformers"} for keys in with_emulated]
 
 
 def _fewer_bits(config: Config) -> list[Keys]:
@@ -128,7 +144,7 @@ def _engines(config: Config) -> list[Keys]:
 
 
 def _sizes(config: Config, fixed: Container[str]) -> list[Keys]:
-    """Return the sizes of passes and of engines; the last take least memory."""
+    """Return the sizes of passes and of engines, with layers kept or recomputed; the last take least memory."""
 
     def halves(key: str, least: int) -> list[Keys]:
         first = attrgetter(key)(config)
@@ -141,7 +157,11 @@ def _sizes(config: Config, fixed: Container[str]) -> list[Keys]:
     prefills: list[Keys] = [{}]
     if producer.engine == "vllm" and PREFILL_OPTION not in producer.engine_options and producer.slots < SHORT_PREFILL:
         prefills.append({PREFILL: SHORT_PREFILL})
-    return [a | b | c for a, b, c in product(halves("learner.micro_batch_tokens", MIN_TOKENS), slots, prefills)]
+    layers: list[Keys] = [{}]
+    if not config.learner.gradient_checkpointing and RECOMPUTE not in fixed:
+        layers.append({RECOMPUTE: True})
+    passes = halves("learner.micro_batch_tokens", MIN_TOKENS)
+    return [a | b | c | d for a, b, c, d in product(layers, passes, slots, prefills)]
 
 
 def _divisions(config: Config, count: int, fixed: Container[str], *, shared: bool) -> list[Keys]:
@@ -169,11 +189,11 @@ def _fits(config: Config, shape: Shape, gpus: Sequence[Gpu], memory: int) -> boo
     return True
 
 
-def _sides(config: Config, shape: Shape, gpu: Gpu, *, shared: bool = False) -> tuple[float, float]:
-    ranks, producers = config.learner.ranks or 1, config.run.producers
-    return training_seconds(config, shape, gpu, ranks), sampling_seconds(config, shape, gpu, producers, shared=shared)
+def _sides(config: Config, shape: Shape, gpu: Gpu) -> tuple[float, float]:
+    seconds = BatchSeconds.of(config, shape, gpu)
+    return seconds.training, seconds.sampling
 
 
 def _preference(keys: Keys, config: Config, shape: Shape, gpu: Gpu, *, shared: bool) -> tuple[float, float]:
-    sides = _sides(config, shape, gpu, shared=shared)
-    return batch_seconds(config, *sides, shared=shared) * WORTH_A_KEY ** len(keys), sum(sides)
+    seconds = BatchSeconds.of(config, shape, gpu, shared=shared)
+    return seconds.total * WORTH_A_KEY ** len(keys), seconds.training + seconds.sampling

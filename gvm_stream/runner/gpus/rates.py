@@ -1,20 +1,29 @@
-"""Seconds that tokens take in an engine and in the learner, calculated from operations and bytes. None was measured."""
+"""Seconds that tokens take in an engine and in the learner, calculated from operations and bytes.
+
+None was measured on a GPU.
+"""
 
 from __future__ import annotations
 
 from typing import NamedTuple
 
 from gvm_stream.config import Config
-from gvm_stream.gpu_info import BFLOAT16, Gpu
+from gvm_stream.gpu_info import BFLOAT16, FLOAT16, Gpu
 from gvm_stream.sizing.memory_needs import DTYPE_BYTES, Shape, cache_bytes, engine_devices
 
-LAYER_TRAFFIC, HEAD_TRAFFIC, SAMPLER_TRAFFIC = 138, 132, 30
-"""Bytes that operations other than products move for a token: per hidden and intermediate unit of a trained layer, per
-trained logit, and per sampled one."""
+LAYER_TRAFFIC, SAMPLER_TRAFFIC = 138, 30
+"""Bytes that operations other than products move for a token: per hidden and intermediate unit of a trained layer, and
+per sampled logit."""
+HEAD_TRAFFIC = 10
+"""Values of the model's type that the fused head moves for a trained logit (`benchmarks/resources/head_traffic.py`)."""
 DECODE_S = {"vllm": 0.0012, "transformers": 0.025}
 """Seconds for starting the kernels of a decoding step."""
+HOST_TOKEN_S = 20e-6
+"""CPU seconds in which vLLM schedules a generated token and passes it on (`benchmarks/speed/host_time.py`)."""
 ATTENTION_SPEED, ATTENTION_PASSES = 0.5, 3.5
 """Speed of attention in training relative to other products, and its operations in forward passes."""
+ADAPTER_SLOWDOWN = 0.2
+"""Assumed share by which an adapter slows down the generation on a GPU."""
 PCIE = 12e9
 
 
@@ -27,9 +36,10 @@ class Speeds(NamedTuple):
     """Bytes to another GPU."""
 
     @classmethod
-    def of(cls, gpu: Gpu) -> Speeds:
+    def of(cls, gpu: Gpu, dtype: str = "float32") -> Speeds:
         if gpu.capability < BFLOAT16:
-            return cls(7e12, 0.27e12, PCIE)  # T4, in float32
+            has_tensor_cores = dtype == "float16" and gpu.capability >= FLOAT16
+            return cls(25e12 if has_tensor_cores else 7e12, 0.27e12, PCIE)  # T4
         if gpu.capability == BFLOAT16:
             return cls(220e12, 1.5e12, 200e9)  # A100
         return cls(650e12, 2.8e12, 350e9) if 9 <= gpu.capability < 12 else cls(70e12, 0.5e12, PCIE)  # H100, or A10
@@ -44,17 +54,26 @@ class EngineRates(NamedTuple):
     prefilled_token: float
     attention: float
     """Seconds of a prefill per squared length."""
+    host_step: float
+    host_token: float
+    """Seconds of the engine's one CPU thread for a step, and for each token that it generates. They pass while the GPU
+    computes, and more GPUs do not shorten them."""
 
     @classmethod
     def of(cls, config: Config, shape: Shape, gpu: Gpu) -> EngineRates:
-        operations, memory, _ = (engine_devices(config) * speed for speed in Speeds.of(gpu))
-        launch, product = DECODE_S.get(config.producer.engine, DECODE_S["vllm"]), 2 * _multiplied(shape) / operations
+        devices, engine = engine_devices(config), config.producer.engine
+        operations, memory, _ = (devices * speed for speed in Speeds.of(gpu, config.model.dtype))
+        attention_operations = devices * Speeds.of(gpu).operations  # on a T4, it uses no tensor cores
+        launch = DECODE_S.get(engine, DECODE_S["vllm"])
+        product = 2 * _multiplied(shape) / operations
         return cls(
             step=launch + _multiplied(shape) * DTYPE_BYTES[config.model.dtype] / memory,
             generated_token=product + SAMPLER_TRAFFIC * shape.vocabulary / memory,
             cached_token=cache_bytes(config, shape, 1) / memory,
             prefilled_token=product,
-            attention=2 * shape.layers * shape.hidden / operations,
+            attention=2 * shape.layers * shape.hidden / attention_operations,
+            host_step=launch,
+            host_token=0.0 if engine == "transformers" else HOST_TOKEN_S,
         )
 
 
@@ -67,10 +86,11 @@ class LearnerRates(NamedTuple):
 
     @classmethod
     def of(cls, config: Config, shape: Shape, gpu: Gpu) -> LearnerRates:
-        learner, speeds = config.learner, Speeds.of(gpu)
+        learner, speeds = config.learner, Speeds.of(gpu, config.model.dtype)
         further = learner.gradient_checkpointing + frozen_models(config)
         products = 2 * (2 + (not learner.lora_rank) + further) * _multiplied(shape)
-        traffic = LAYER_TRAFFIC * shape.layers * (shape.hidden + shape.intermediate) + HEAD_TRAFFIC * shape.vocabulary
+        traffic = LAYER_TRAFFIC * shape.layers * (shape.hidden + shape.intermediate)
+        traffic += HEAD_TRAFFIC * DTYPE_BYTES[config.model.dtype] * shape.vocabulary
         attention = (ATTENTION_PASSES + further) * 2 * shape.layers * shape.hidden / ATTENTION_SPEED
         return cls(products / speeds.operations + traffic / speeds.memory, attention / speeds.operations)
 

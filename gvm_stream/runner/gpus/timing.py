@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from gvm_stream.config import Config, step_budget
 from gvm_stream.gpu_info import Gpu
-from gvm_stream.runner.gpus.rates import PCIE, EngineRates, LearnerRates, Speeds, frozen_models
+from gvm_stream.runner.gpus.rates import ADAPTER_SLOWDOWN, PCIE, EngineRates, LearnerRates, Speeds, frozen_models
 from gvm_stream.runner.lengths import mean_length
 from gvm_stream.sizing.memory_needs import (
     DTYPE_BYTES,
@@ -25,6 +25,8 @@ CONTEXT = 4 / 3
 """Assumed mean position of a token in its response, over the mean length. Most tokens are in the long responses."""
 SIGNAL_SHARE = 0.55
 """Assumed share of the rollouts in groups with unequal rewards."""
+SUBSAMPLED_SHARE = 0.6
+"""Assumed share of its tokens that the adaptive rule trains on if training takes time (docs/results.md)."""
 PASS_S = 0.05
 """Seconds for starting the kernels of a pass of the learner."""
 
@@ -43,12 +45,52 @@ class _Lengths(NamedTuple):
         return cls(PROMPT_SHARE * config.data.max_prompt_tokens, response)
 
 
+class EngineSeconds(NamedTuple):
+    """The time for which an engine's share of a batch keeps its GPU busy, and that for its CPU thread."""
+
+    gpu: float
+    host: float
+
+    @property
+    def total(self) -> float:
+        """The host prepares a step while the GPU computes the one before."""
+        return max(self.gpu, self.host)
+
+
+class BatchSeconds(NamedTuple):
+    """The times of the two sides, and that of the batch without its weight update."""
+
+    training: float
+    sampling: float
+    total: float
+
+    @classmethod
+    def of(cls, config: Config, shape: Shape, gpu: Gpu, *, shared: bool = False, response: float = 0.0) -> BatchSeconds:
+        """`shared` says that learner and engines take turns on the same GPUs."""
+        training = training_seconds(config, shape, gpu, config.learner.ranks or 1, response=response)
+        engine = engine_seconds(config, shape, gpu, config.run.producers, shared=shared, response=response)
+        total = batch_seconds(config, training, engine.total)
+        if shared:
+            total = max(total, training + engine.gpu)
+        return cls(training, engine.total, total)
+
+
+def trained_share(config: Config) -> float:
+    """Return the assumed number of tokens that are trained on, for each generated one."""
+    learner, allocation = config.learner, config.allocation
+    if learner.advantage == "posterior":
+        return 1.0 + float(learner.advantage_options.get("replay", 0))
+    if frozen_models(config):
+        return 1.0
+    if allocation.policy == "adaptive":
+        return 1.0 if allocation.options.get("training_cost") == 0 else SUBSAMPLED_SHARE
+    return SIGNAL_SHARE
+
+
 def training_seconds(config: Config, shape: Shape, gpu: Gpu, ranks: int, *, response: float = 0.0) -> float:
     """`response` is the mean length of responses, if it is known."""
     learner, rates, frozen = config.learner, LearnerRates.of(config, shape, gpu), frozen_models(config)
-    replayed = learner.advantage_options.get("replay", 0) if learner.advantage == "posterior" else 0
-    trains_on_all = frozen or learner.advantage == "posterior" or config.allocation.policy == "adaptive"
-    rollouts = step_budget(config.allocation) * ((1 if trains_on_all else SIGNAL_SHARE) + replayed) / ranks
+    rollouts = step_budget(config.allocation) * trained_share(config) / ranks
     lengths = _Lengths.of(config, response)
     tokens = rollouts * sum(lengths)
     computing = (
@@ -61,21 +103,24 @@ def training_seconds(config: Config, shape: Shape, gpu: Gpu, ranks: int, *, resp
     return passes * PASS_S + (max(computing, sending) if ranks > 1 else computing + sending)
 
 
-def sampling_seconds(
+def engine_seconds(
     config: Config, shape: Shape, gpu: Gpu, producers: int, *, shared: bool = False, response: float = 0.0
-) -> float:
+) -> EngineSeconds:
     rates, lengths = EngineRates.of(config, shape, gpu), _Lengths.of(config, response)
     prompt, response = lengths
     rollouts = step_budget(config.allocation) / producers
     longest = config.sampling.max_tokens / max(1, config.allocation.max_lag)  # it runs beside so many batches
     steps = max(longest, rollouts * response / running_rollouts(config, shape, gpu, shared=shared, response=response))
     token = rates.generated_token + lengths.context * rates.cached_token
-    return steps * rates.step + rollouts * (prompt * rates.prefilled_token + response * token)
+    on_gpu = steps * rates.step + rollouts * (prompt * rates.prefilled_token + response * token)
+    if config.sends_adapters:
+        on_gpu *= 1 + ADAPTER_SLOWDOWN
+    return EngineSeconds(gpu=on_gpu, host=steps * rates.host_step + rollouts * response * rates.host_token)
 
 
-def batch_seconds(config: Config, training: float, sampling: float, *, shared: bool = False) -> float:
-    """Return the time of a batch from those of its two sides, which overlap unless they share a GPU or have no lag."""
-    return training + sampling if shared or not config.allocation.max_lag else max(training, sampling)
+def batch_seconds(config: Config, training: float, sampling: float) -> float:
+    """Return the time of a batch from those of its two sides on devices of their own. They overlap if there is a lag."""
+    return max(training, sampling) if config.allocation.max_lag else training + sampling
 
 
 def running_rollouts(config: Config, shape: Shape, gpu: Gpu, *, shared: bool, response: float = 0.0) -> float:

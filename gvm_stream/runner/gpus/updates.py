@@ -15,8 +15,6 @@ from gvm_stream.sizing.weights_folder import SharedMemory, in_shared_memory
 COPY, MAPPED_COPY, WRITE = 3e9, 2e9, 1e9
 """Bytes per second with which one core copies or hashes, fills a reused file in shared memory, and writes a new file.
 `benchmarks/speed/weight_updates.py` gives about these on a CPU."""
-ADAPTER_SLOWDOWN = 0.2
-"""Assumed share by which an adapter slows down the generation on a GPU."""
 
 
 class UpdateSeconds(NamedTuple):
@@ -48,3 +46,8 @@ class UpdateSeconds(NamedTuple):
     def stall(self, config: Config) -> float:
         """Return the time that an update adds to the side that it stops longer."""
         return max(self.learner, self.engine + self.recompute * (config.producer.kv_policy == "recompute"))
+
+    def added_to(self, batch_s: float, config: Config) -> float:
+        """Return the time of a batch with its share of the updates."""
+        every = config.learner.publish_every
+        return max(batch_s + self.stall(config) / every, self.background / every)

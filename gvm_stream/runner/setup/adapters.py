@@ -10,8 +10,8 @@ from gvm_stream.gpu_info import Gpu
 from gvm_stream.models.quantization import trained_on
 from gvm_stream.runner.gpus.fitting import LORA_RANK, changed
 from gvm_stream.runner.gpus.placement import shortage
-from gvm_stream.runner.gpus.timing import sampling_seconds
-from gvm_stream.runner.gpus.updates import ADAPTER_SLOWDOWN
+from gvm_stream.runner.gpus.rates import ADAPTER_SLOWDOWN
+from gvm_stream.runner.gpus.timing import engine_seconds
 from gvm_stream.runner.lengths import mean_length
 from gvm_stream.runner.setup.draft import Draft
 from gvm_stream.sizing.memory_needs import Shape, weight_bytes
@@ -61,7 +61,7 @@ def _updates(config: Config, shape: Shape, gpus: Sequence[Gpu]) -> tuple[str, st
 def _adapter_is_faster(config: Config, shape: Shape, gpus: Sequence[Gpu]) -> bool:
     batches, producers = config.learner.publish_every, config.run.producers
     if gpus and config.producer.device != "cpu":
-        added = ADAPTER_SLOWDOWN * batches * sampling_seconds(config, shape, gpus[0], producers)
+        added = ADAPTER_SLOWDOWN * batches * engine_seconds(config, shape, gpus[0], producers).gpu
         return added < weight_bytes(config, shape) / MERGING_SPEED
     tokens = step_budget(config.allocation) * mean_length(config.sampling.max_tokens)
     return batches * tokens / producers < CPU_TOKENS[config.producer.engine]

@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 
 from gvm_stream.gpu_info import Gpu
-from gvm_stream.runner.gpus.timing import batch_seconds, sampling_seconds, shares_gpus, training_seconds
+from gvm_stream.runner.gpus.timing import BatchSeconds, shares_gpus
 from gvm_stream.runner.gpus.updates import UpdateSeconds
 from gvm_stream.runner.setup.batch_and_lag import LAG, greatest_lag
 from gvm_stream.runner.setup.draft import Draft
@@ -27,8 +27,7 @@ def decide_pace(draft: Draft, shape: Shape, gpus: Sequence[Gpu], host: SharedMem
     the number of training prompts."""
     config = draft.config()
     on, shared = (config, shape, gpus[0]), shares_gpus(config, len(gpus))
-    sides = training_seconds(*on, config.learner.ranks or 1), sampling_seconds(*on, config.run.producers, shared=shared)
-    batch_s, update = batch_seconds(config, *sides, shared=shared), UpdateSeconds.of(*on, host, shared=shared)
+    batch_s, update = BatchSeconds.of(*on, shared=shared).total, UpdateSeconds.of(*on, host, shared=shared)
     if (batches := math.ceil(config.learner.checkpoint_s / batch_s)) > config.learner.checkpoint_every:
         draft.decide("learner.checkpoint_every", batches, "so that learner.checkpoint_s sets the interval")
     if not (lag := config.allocation.max_lag):
