@@ -15,7 +15,7 @@ from gvm_stream.models.vision.processor import FEATURE_BYTES, MODEL_TYPES, PIXEL
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
 
-DTYPE_BYTES = {"float32": 4, "bfloat16": 2}
+DTYPE_BYTES = {"float32": 4, "bfloat16": 2, "float16": 2}
 USABLE = 0.95
 """Share of a GPU's memory that processes may plan with."""
 MOMENT_BLOCK, MIN_8BIT_ROW = 256, 128
@@ -407,7 +407,7 @@ def _resting_bytes(config: Config, shape: Shape) -> int:
 
 def layer_bytes(shape: Shape, *, low: bool) -> int:
     """Return the bytes per token that a decoder layer keeps for its backward pass, with fused attention. `low` says
-    whether products are computed in bfloat16; the hidden states between them are always float32."""
+    whether products are computed in 16 bits; the hidden states between them are always float32."""
     if low:
         return 30 * shape.hidden + 2 * shape.keys + 8 * shape.intermediate
     return 32 * shape.hidden + 4 * shape.keys + 16 * shape.intermediate
