@@ -12,6 +12,8 @@ from gvm_stream.errors import ConfigError
 
 BFLOAT16 = 8.0
 """Compute capability from which a GPU has bfloat16, flash attention and TF32."""
+FLOAT16 = 7.0
+"""Compute capability from which a GPU has tensor cores, which multiply float16."""
 OLDEST_FOR_VLLM = 7.5
 """Lowest compute capability of CUDA 13, for which the wheels of vLLM are built."""
 IDLE_BYTES = 256 << 20
@@ -72,9 +74,13 @@ def check_driver() -> None:
 
 
 def automatic_dtype(device: str) -> str:
-    """Return what the data type `auto` stands for with a learner on `device`."""
+    """Return what the data type `auto` stands for with a learner on `device`. For float16, see also
+    `models.dtypes.runs_in_float16`."""
     if not device.startswith("cuda"):
         return "float32"
     _, _, number = device.partition(":")
     gpus = visible_gpus()[int(number) : int(number) + 1] if number else visible_gpus()
-    return "bfloat16" if all(gpu.capability >= BFLOAT16 for gpu in gpus) else "float32"
+    oldest = min((gpu.capability for gpu in gpus), default=BFLOAT16)
+    if oldest >= BFLOAT16:
+        return "bfloat16"
+    return "float16" if oldest >= FLOAT16 else "float32"

@@ -167,7 +167,7 @@ def translate(call: Arguments, staging: Path) -> Translated:
         findings.notes.append(note if call.args is None else Detail(note))
     as_in_trl = complete and (rewards.get("verifier.kind") == "python" or "verifier.reward_model.paths" in rewards)
     own_prompts = images or not own.keys().isdisjoint(("data.format", "environment.agent"))
-    translated = grpo.keys(rows, context)
+    translated = grpo.keys(source, rows, context)
     keys |= translated
     if as_in_trl and row.get("prompt") is not None and not own_prompts:
         keys = with_prompt_keys(keys, row["prompt"], findings)

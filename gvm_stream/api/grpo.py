@@ -19,6 +19,7 @@ from gvm_stream.config import BUDGETS, AllocationSection, LearnerSection, Sampli
 from gvm_stream.config.allocation import GROUP
 from gvm_stream.config.recipes import RECIPES
 from gvm_stream.config.trl_fields import AFFECT_RESULT, IGNORED, RENAMED, TRL_NAMES, UNSUPPORTED, GrpoArguments
+from gvm_stream.models.dtypes import runs_in_float16
 from gvm_stream.wording import Detail
 
 SHARED = frozenset(
@@ -122,15 +123,15 @@ class GrpoTranslation:
         """The `quantization_config` of the trainer or of `model_init_kwargs`."""
         return self.arguments.quantization_config or (self.arguments.model_init_kwargs or {}).get("quantization_config")
 
-    def keys(self, rows: int | None, context: int | None) -> dict[str, object]:
-        """Return the config keys, given the number of data rows and the model's context window (None if unknown)."""
+    def keys(self, source: str, rows: int | None, context: int | None) -> dict[str, object]:
+        """Return the config keys, given the model, the number of data rows and the context window (None if unknown)."""
         self._batches(rows)
         self._length()
         self._schedule()
         self._optimiser()
         self._objective()
         self._sampling(context)
-        self._machine()
+        self._machine(source)
         self._intervals()
         self._trackers()
         return self._keys
@@ -369,14 +370,26 @@ class GrpoTranslation:
                 self._put(key, self._given[name], name)
         self._put("data.duplicates", "keep")
 
-    def _machine(self) -> None:
+    def _precision(self, source: str, loaded_in: set[str]) -> None:
+        """`bf16` and `fp16` decide, and else the type in which the script would load the model."""
+        a = self.arguments
+        if a.bf16 and a.fp16:
+            self._findings.refuse("bf16 = True and fp16 = True exclude each other, as in TRL")
+        elif a.bf16 or ("bfloat16" in loaded_in and not a.fp16):
+            self._put("model.dtype", "bfloat16", "bf16", "model_init_kwargs")
+        elif not (a.fp16 or "float16" in loaded_in):
+            if a.bf16 is not None:
+                self._put("model.dtype", "float32", "bf16")
+        elif runs_in_float16(source):
+            self._put("model.dtype", "float16", "fp16", "model_init_kwargs")
+        else:
+            self._findings.ignore("fp16" if a.fp16 else "model_init_kwargs.dtype", "this model overflows in float16")
+
+    def _machine(self, source: str) -> None:
         a, loading = self.arguments, dict(self.arguments.model_init_kwargs or {})
         loading.pop("quantization_config", None)
-        dtypes = [str(loading.pop(name)) for name in ("dtype", "torch_dtype") if name in loading]
-        if a.bf16 or any("bfloat16" in dtype for dtype in dtypes):
-            self._put("model.dtype", "bfloat16", "bf16", "model_init_kwargs")
-        elif a.bf16 is not None:
-            self._put("model.dtype", "float32", "bf16")
+        loaded_in = {str(loading.pop(name, "")).removeprefix("torch.") for name in ("dtype", "torch_dtype")}
+        self._precision(source, loaded_in)
         if revision := loading.pop("revision", None):
             self._put("model.revision", revision, "model_init_kwargs")
         for name in (name for name, value in loading.items() if value is not None):

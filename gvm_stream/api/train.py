@@ -134,7 +134,8 @@ class TrainResult:
             ConfigError: The run has no checkpoint any more, or the folder cannot be written.
             ModelError: The weights cannot be loaded or saved.
         """
-        from gvm_stream.runner.export import DTYPES, export
+        from gvm_stream.models.dtypes import DTYPES
+        from gvm_stream.runner.export import export
 
         name = None if dtype is None else str(dtype).removeprefix("torch.")
         if name not in (None, *DTYPES):

@@ -70,12 +70,14 @@ def check_models(config: Config) -> None:
     check_quantization(config, models_of(config))
     for key, source in models_of(config).items():
         _check_files(key, source)
-        _check_float16(config, key, source)
+        check_float16(config, key, source)
     check_room(config, max_positions(text_settings(config.model.source)))
     check_template(config)
     check_images(config)
     if config.learner.attention.startswith("flash") and config.model.dtype == "float32":
-        raise ConfigError(f'learner.attention = "{config.learner.attention}" needs model.dtype = "bfloat16"')
+        raise ConfigError(
+            f'learner.attention = "{config.learner.attention}" needs model.dtype = "bfloat16" or "float16"'
+        )
     _check_adapter(config)
     _check_vllm(config)
     check_engine(config)
@@ -252,7 +254,8 @@ def float16_suits(config: Config) -> bool:
     return all(runs_in_float16(source) for source in models_of(config).values())
 
 
-def _check_float16(config: Config, key: str, source: str) -> None:
+def check_float16(config: Config, key: str, source: str) -> None:
+    """Raise ConfigError if the model of this key is to be computed in float16, and is known to overflow."""
     if config.model.dtype == "float16" and not runs_in_float16(source):
         raise ConfigError(
             f'model.dtype = "float16" is incompatible with {key} = {source!r}: models of the type '

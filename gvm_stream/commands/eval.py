@@ -27,7 +27,7 @@ from msgspec.structs import replace
 from gvm_stream.allocator.statistics.reward_scale import RewardFloor
 from gvm_stream.broker.evaluation import EvalRound
 from gvm_stream.broker.history.rows import set_row
-from gvm_stream.checks.before_start import check_template
+from gvm_stream.checks.before_start import check_float16, check_template
 from gvm_stream.checks.groups import MIN_GROUP
 from gvm_stream.commands.eval_weights import as_whole_model, with_weights
 from gvm_stream.config import Config
@@ -70,6 +70,7 @@ def evaluate(config: Config, checkpoint: Path | None, *, as_json: bool, source: 
     of_run = source and report_file(source)
     folder = of_run.parent if of_run and of_run != source else None
     check_template(config)
+    check_float16(config, "model.path", config.model.source)
     if config.producer.engine == "vllm":
         environment.prepare(config.model.source)  # before transformers is imported
     with as_whole_model(config, checkpoint) as whole, TemporaryDirectory(prefix="gvm-stream-") as scratch:

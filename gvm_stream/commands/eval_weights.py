@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from gvm_stream.config import Config
 from gvm_stream.errors import ModelError, WeightsError
+from gvm_stream.models.dtypes import has_16_bits
 from gvm_stream.models.files import is_adapter
 from gvm_stream.models.quantization import stored_quantization, trained_on
 from gvm_stream.producers.engines.base import Engine
@@ -21,7 +22,7 @@ from gvm_stream.runner.export import WEIGHTS, has_master_weights, write_model
 @contextmanager
 def as_whole_model(config: Config, checkpoint: Path | None) -> Iterator[Config]:
     """Give the configuration for evaluating a checkpoint, or else `model.path`. An adapter, master weights that
-    an engine would round to the nearest bfloat16, and every model for a server are written to a temporary folder as the
+    an engine would round to the nearest 16 bits, and every model for a server are written to a temporary folder as the
     learner would publish them, unless the engine takes adapters.
 
     `model.quantization` applies to `model.path` and to the base of an adapter, and never to a merged model."""
@@ -34,7 +35,7 @@ def as_whole_model(config: Config, checkpoint: Path | None) -> Iterator[Config]:
         yield replace(config, model=replace(config.model, path=source, revision=""))
         return
     with TemporaryDirectory(prefix="gvm-stream-") as folder:
-        to_round = config.model.dtype == "bfloat16" and has_master_weights(config, source)
+        to_round = has_16_bits(config.model.dtype) and has_master_weights(config, source)
         if to_round or is_adapter(source) or stored_quantization(source) or config.producer.engine == "vllm-server":
             write_model(config, source, Path(folder), config.model.dtype)
             source = folder

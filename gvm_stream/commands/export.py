@@ -5,7 +5,8 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
-from gvm_stream.runner.export import DTYPES, export, learner_folder
+from gvm_stream.models.dtypes import DTYPES
+from gvm_stream.runner.export import export, learner_folder
 from gvm_stream.wording import COMMAND_LINE
 
 

@@ -32,6 +32,7 @@ from gvm_stream.config.verifier import with_function_files
 from gvm_stream.errors import ConfigError
 from gvm_stream.files import decode_text, read_limited, with_own_inputs
 from gvm_stream.migrate.config import FORMAT, is_of_run, migrated
+from gvm_stream.models.dtypes import runs_in_float16
 from gvm_stream.models.tokens import read_template
 
 log = logging.getLogger(__name__)
@@ -96,7 +97,8 @@ def resolve_config(path: str | os.PathLike[str], overrides: AnyOverrides = ()) -
         origins |= {ENGINE: KeyOrigin.HOST} if origins[ENGINE] is KeyOrigin.DEFAULT else {}
 
     def parsed(tables: dict[str, Any]) -> Config:
-        return _resolve_paths(parse_config(tables, str(path), given, with_recipe=not of_run), path.parent)
+        config = _resolve_paths(parse_config(tables, str(path), given, with_recipe=not of_run), path.parent)
+        return _without_overflow(config)
 
     config = parsed(raw)
     # `gvm-stream run` has fitted the devices and the engine of its processes to the machine.
@@ -130,7 +132,7 @@ def resolve_joining(path: Path, overrides: AnyOverrides = ()) -> Resolved:
     origins = resolved.origins
     left_open = {key for key, origin in origins.items() if key.startswith(KEPT) and not origin.is_given}
     own = {key: value for key, value in values.items() if key not in left_open}
-    config = parse_config(nested(own | kept), str(path), with_recipe=False)
+    config = _without_overflow(parse_config(nested(own | kept), str(path), with_recipe=False))
     return Resolved(config, origins | dict.fromkeys(kept.keys() - own.keys(), KeyOrigin.DEFAULT))
 
 
@@ -231,6 +233,20 @@ def read_written(path: Path) -> Config:
     return msgspec.convert(migrated(msgspec.json.decode(path.read_bytes(), type=dict[str, Any]), path), Config)
 
 
+def _without_overflow(config: Config) -> Config:
+    """Have `model.dtype = "auto"` stand for float32 in place of float16 if the model overflows in that. Its path must
+    be resolved."""
+    if config.model.dtype != "float16" or "model.dtype" not in config.by_host or runs_in_float16(config.model.source):
+        return config
+    return _replace(config, model=_replace(config.model, dtype="float32"))
+
+
+def _replace(section: S, **values: object) -> S:
+    new = msgspec.structs.replace(section, **values)
+    getattr(new, "__dict__", {}).update(getattr(section, "__dict__", {}))  # for `Config.by_host`
+    return new
+
+
 def _resolve_paths(config: Config, folder: Path) -> Config:
     """Make paths absolute if they exist beside the file or in the working directory, so that a resumed run finds them
     from anywhere. Other values (hub names, mistakes) stay as they are."""
@@ -243,32 +259,27 @@ def _resolve_paths(config: Config, folder: Path) -> Config:
         file, _, name = path.rpartition(":")
         return f"{resolve(file)}:{name}" if file.endswith(".py") else path
 
-    def replace(section: S, **values: object) -> S:
-        new = msgspec.structs.replace(section, **values)
-        getattr(new, "__dict__", {}).update(getattr(section, "__dict__", {}))  # for `Config.by_host`
-        return new
-
-    data = replace(
+    data = _replace(
         config.data,
         train=resolve(config.data.train),
         heldout=resolve(config.data.heldout),
         estimates=resolve(config.data.estimates),
         chat_template=read_template(resolve(config.data.chat_template)),  # the run keeps it, whatever the file becomes
-        train_sets={name: replace(one, path=resolve(one.path)) for name, one in config.data.train_sets.items()},
-        heldout_sets={name: replace(one, path=resolve(one.path)) for name, one in config.data.heldout_sets.items()},
+        train_sets={name: _replace(one, path=resolve(one.path)) for name, one in config.data.train_sets.items()},
+        heldout_sets={name: _replace(one, path=resolve(one.path)) for name, one in config.data.heldout_sets.items()},
     )
-    stream = replace(config.stream, keys=resolve(config.stream.keys))
-    environment = replace(config.environment, folder=resolve(config.environment.folder))
-    environment = replace(environment, tools=tuple(map(resolve_class, environment.tools)))
-    environment = replace(environment, agent=resolve_class(environment.agent))
-    model = replace(config.model, path=resolve(config.model.path))
-    learner = replace(config.learner, teacher=resolve(config.learner.teacher))
-    config = replace(config, verifier=with_function_files(config.verifier, resolve))
-    learner = replace(learner, **{key: resolve_class(getattr(learner, key)) for key in LEARNER_CLASSES})
-    config = replace(
+    stream = _replace(config.stream, keys=resolve(config.stream.keys))
+    environment = _replace(config.environment, folder=resolve(config.environment.folder))
+    environment = _replace(environment, tools=tuple(map(resolve_class, environment.tools)))
+    environment = _replace(environment, agent=resolve_class(environment.agent))
+    model = _replace(config.model, path=resolve(config.model.path))
+    learner = _replace(config.learner, teacher=resolve(config.learner.teacher))
+    config = _replace(config, verifier=with_function_files(config.verifier, resolve))
+    learner = _replace(learner, **{key: resolve_class(getattr(learner, key)) for key in LEARNER_CLASSES})
+    config = _replace(
         config,
-        run=replace(config.run, methods=tuple(map(resolve_class, config.run.methods))),
-        allocation=replace(config.allocation, policy=resolve_class(config.allocation.policy)),
-        producer=replace(config.producer, engine=resolve_class(config.producer.engine)),
+        run=_replace(config.run, methods=tuple(map(resolve_class, config.run.methods))),
+        allocation=_replace(config.allocation, policy=resolve_class(config.allocation.policy)),
+        producer=_replace(config.producer, engine=resolve_class(config.producer.engine)),
     )
-    return replace(config, data=data, environment=environment, learner=learner, model=model, stream=stream)
+    return _replace(config, data=data, environment=environment, learner=learner, model=model, stream=stream)

@@ -301,7 +301,7 @@ class LearnerSection(msgspec.Struct, frozen=True, dict=True, kw_only=True, forbi
             gt=0,
             description="Largest mean difference, in nats per token, between the learner's log-probs of a batch and "
             "those at sampling. A batch above it is skipped. Off-policy rollouts get it once more for each batch of "
-            "lag, plus twice the measured drift of the policy. In bfloat16, the default rises to three times the "
+            "lag, plus twice the measured drift of the policy. In 16 bits, the default rises to three times the "
             "model's measured rounding if that is more.",
         ),
     ] = 1.0

@@ -23,8 +23,9 @@ class ModelSection(Section, frozen=True, dict=True, kw_only=True, forbid_unknown
         Literal["auto", "float32", "bfloat16", "float16"],
         Meta(
             description="Data type in which producers and learner compute. The learner keeps its own weights in "
-            "float32. auto: bfloat16 if the learner runs on GPUs of compute capability 8.0 or more, else "
-            "float32. Processes on other hosts follow the learner."
+            "float32. auto: bfloat16 if the learner runs on GPUs of compute capability 8.0 or more; from 7.0, as "
+            "on a T4, float16 with a loss scale, unless the model is known to overflow in it; else float32. "
+            "Processes on other hosts follow the learner."
         ),
     ] = "auto"
     revision: Annotated[str, Meta(description="Commit, tag or branch of a hub model. Empty: its main branch.")] = ""

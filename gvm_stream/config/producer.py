@@ -66,8 +66,9 @@ class ProducerSection(Section, frozen=True, dict=True, kw_only=True, forbid_unkn
             ge=0,
             description="Largest accepted mean difference, in nats, between the engine's and the learner's log-probs "
             "of the canary, a short text that is checked after every weight update. Above it, the producer takes no "
-            "work. 0 follows the model's measured rounding: twice that with bfloat16, at least 0.1; five times with "
-            "float32, at least 0.001; twice with float32 if the learner runs on a GPU, at least 0.02.",
+            "work. 0 follows the model's measured rounding: twice that with bfloat16, at least 0.1; twice with "
+            "float16, at least 0.025; five times with float32, at least 0.001; "
+            "twice with float32 if the learner runs on a GPU, at least 0.02.",
         ),
     ] = 0.0
     self_test: Annotated[

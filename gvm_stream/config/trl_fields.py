@@ -65,6 +65,7 @@ class GrpoArguments(msgspec.Struct, frozen=True, kw_only=True):
     mask_truncated_completions: bool = False
     reward_weights: list[float] | None = None
     bf16: bool | None = None
+    fp16: bool = False
     use_cpu: bool = False
     use_vllm: bool = False
     gradient_checkpointing: bool | None = None
@@ -137,7 +138,6 @@ IGNORED = _each(
             "gradient_checkpointing_kwargs torch_empty_cache_steps auto_find_batch_size pad_to_multiple_of "
             "cast_lm_head_to_fp32"
         ),
-        "models compute in bfloat16 or float32 (model.dtype)": "fp16",
         "dropout is always off": "disable_dropout",
         "the order in which rollouts end differs between runs": "full_determinism",
         "only architectures of transformers are loaded": "trust_remote_code",
@@ -153,7 +153,7 @@ IGNORED = _each(
 """Ignored fields, each with the reason."""
 AFFECT_RESULT = {
     *("push_to_hub", "load_best_model_at_end", "metric_for_best_model", "overwrite_output_dir", "callbacks"),
-    *("shuffle_dataset", "data_seed", "train_sampling_strategy", "full_determinism", "fp16", "cast_lm_head_to_fp32"),
+    *("shuffle_dataset", "data_seed", "train_sampling_strategy", "full_determinism", "cast_lm_head_to_fp32"),
     *("trust_remote_code", "vllm_server_base_url", "vllm_server_host"),
     *(name for name in IGNORED if name.startswith("vllm_importance_sampling")),
 }

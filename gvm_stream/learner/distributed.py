@@ -18,6 +18,7 @@ from gvm_stream.errors import RunOver, StreamError, WaitInterrupted
 from gvm_stream.learner.feed import Feed
 from gvm_stream.learner.ranks import Ranks
 from gvm_stream.models.adapters import has_adapter, iter_weights, whole
+from gvm_stream.models.dtypes import has_16_bits
 from gvm_stream.models.loading import decoder_layers
 from gvm_stream.models.quantized_layers import quantized_layers
 from gvm_stream.wire.messages import Batch, Stop, ToAllocator, Welcome
@@ -30,7 +31,7 @@ def shard(model: PreTrainedModel, ranks: Ranks, device: str, dtype: str, *, offl
 
     Each layer is converted to float32 just before it is divided, so that no rank holds the whole model in float32.
     Gradients are summed, not averaged, because the coefficients of the loss refer to the whole batch. With
-    `dtype = "bfloat16"`, layers are gathered and computed in bfloat16, while master weights and sums of gradients are
+    a `dtype` of 16 bits, layers are gathered and computed in that type, while master weights and sums of gradients are
     float32. Weights beside an adapter keep their type. With `offload`, the parts and their gradients stay in main
     memory, and so does the optimiser. Every rank keeps all 4-bit weights on its device.
     """
@@ -38,8 +39,8 @@ def shard(model: PreTrainedModel, ranks: Ranks, device: str, dtype: str, *, offl
         return model
     mesh = init_device_mesh(torch.device(device).type, (ranks.size,))
     place = CPUOffloadPolicy(pin_memory=device != "cpu") if offload else OffloadPolicy()
-    low = MixedPrecisionPolicy(param_dtype=torch.bfloat16, reduce_dtype=torch.float32)
-    policy = low if dtype == "bfloat16" else MixedPrecisionPolicy()
+    low = MixedPrecisionPolicy(param_dtype=getattr(torch, dtype), reduce_dtype=torch.float32)
+    policy = low if has_16_bits(dtype) else MixedPrecisionPolicy()
     packed = quantized_layers(model).values()
     for layer in packed:
         layer.weight = layer.weight.to(device)

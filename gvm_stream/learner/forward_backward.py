@@ -40,6 +40,7 @@ from gvm_stream.models.forward import (
 )
 from gvm_stream.models.loading import compute_device
 from gvm_stream.models.packing import MicroBatch, computed_tokens, micro_batch, padding_share
+from gvm_stream.models.precision import autocast
 from gvm_stream.models.sharing import hook_attention
 from gvm_stream.sample import Sample, SampleKey, SampleKind
 from gvm_stream.sizing.memory_needs import reduces_once
@@ -174,9 +175,16 @@ class ForwardBackward:
             self.model.zero_grad()
 
     def accumulate(
-        self, step: PackedStep, plan: BatchPlan, observer: PartObserver, seed: int, on_progress: Callable[[], None]
+        self,
+        step: PackedStep,
+        plan: BatchPlan,
+        observer: PartObserver,
+        seed: int,
+        on_progress: Callable[[], None],
+        loss_scale: float = 1.0,
     ) -> StepMetrics:
-        """Add up the gradient of a step, part by part. `on_progress` is called after every micro-batch."""
+        """Add up `loss_scale` times the gradient of a step, part by part. `on_progress` is called after every
+        micro-batch."""
         for batch in step.micro_batches if self._methods.first_pass else ():
             with torch.no_grad(), self._autocast():
                 self._forward(Forward(batch, first_pass=True, seed=seed), {})
@@ -188,7 +196,7 @@ class ForwardBackward:
             for number, batch in enumerate(batches, 1):
                 if self._reduces_once:
                     self.model.set_requires_gradient_sync(number == len(batches))  # type: ignore[operator]
-                found = self._backward(Forward(batch, first_pass=False, seed=seed), advantages)
+                found = self._backward(Forward(batch, first_pass=False, seed=seed), advantages, loss_scale)
                 if batch is not step.idle:
                     samples += batch.samples
                     columns.append(found)
@@ -211,15 +219,16 @@ class ForwardBackward:
             self.model.reshard()
         return sum(self._ranks.gather(distance)) / sum(row.num_loss_tokens for row in sampled)
 
-    def add_score(self, sample: Sample, on_progress: Callable[[], None]) -> None:
-        """Add grad log pi of one response to the gradient, with the importance weight of each token. Without these,
-        its mean would not be 0 for off-policy rollouts."""
+    def add_score(self, sample: Sample, on_progress: Callable[[], None], loss_scale: float) -> None:
+        """Add `loss_scale` times grad log pi of one response to the gradient, with the importance weight of each token.
+        Without these, its mean would not be 0 for off-policy rollouts."""
         step = self.within_limit(self.pack_rows([*sample.contexts()]))
         for batch in step.micro_batches:
             with self._autocast():
                 logprobs = response_logprobs(self.model, batch, self._config.sampling.temperature)
             ratios = (logprobs.detach() - batch.logprobs).exp().clamp(max=MAX_SCORE_WEIGHT)
-            torch.autograd.backward((ratios * logprobs)[batch.mask].sum() * (batch is not step.idle))
+            weight = 0.0 if batch is step.idle else loss_scale
+            torch.autograd.backward(weight * (ratios * logprobs)[batch.mask].sum())
             on_progress()
 
     def _has_room_for_gradients(self) -> bool:
@@ -253,7 +262,7 @@ class ForwardBackward:
         return {key: one for method in self._methods.learner for key, one in method.before_step(shown).items()}
 
     def _autocast(self) -> torch.autocast:
-        return torch.autocast(self._device.type, torch.bfloat16, enabled=self._config.model.dtype == "bfloat16")
+        return autocast(self._device, self._config.model.dtype)
 
     def _forward(self, forward: Forward, advantages: Mapping[SampleKey, Floats]) -> Scores:
         batch, temperature = forward.batch, self._config.sampling.temperature
@@ -268,7 +277,9 @@ class ForwardBackward:
             forward.responses = Responses.of(logprobs, batch.sampled(logprobs), batch.mask, used, zeros)
         return scores
 
-    def _backward(self, forward: Forward, advantages: Mapping[SampleKey, Floats]) -> dict[str, Tensor]:
+    def _backward(
+        self, forward: Forward, advantages: Mapping[SampleKey, Floats], loss_scale: float
+    ) -> dict[str, Tensor]:
         """Run the forward and backward pass of a micro-batch. Return the columns of `StepMetrics`, float64 [B]."""
         batch, temperature, reference = forward.batch, self._config.sampling.temperature, None
         norms = torch.full_like(batch.loss_weights, torch.nan)
@@ -288,7 +299,7 @@ class ForwardBackward:
 
         responses = forward.responses
         terms = self._objective.terms(responses, reference, forward.entropies, adjust) * batch.loss_weights
-        terms.sum().backward()  # type: ignore[no-untyped-call]
+        (loss_scale * terms.sum()).backward()  # type: ignore[no-untyped-call]
         with torch.no_grad():
             distance = (responses.logprobs - batch.logprobs).abs().double()
             ratio = responses.ratio.double().where(batch.mask, 0.0)

@@ -1,6 +1,6 @@
-"""Forward passes in exact float32, for a model that trains in bfloat16 or TF32.
+"""Forward passes in exact float32, for a model that trains in 16 bits or TF32.
 
-A checkpoint's weights are bfloat16 values, so either format rounds most of a small update away again.
+A checkpoint's weights are bfloat16 values, so each of these formats rounds most of a small update away again.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from transformers import PreTrainedModel
 from gvm_stream.learner.distributed import gathered
 from gvm_stream.learner.ranks import Ranks
 from gvm_stream.models.loading import compute_device, decoder_layers
+from gvm_stream.models.rounding import DROPPED_BITS
 
 Arguments = tuple[tuple[object, ...], dict[str, Any]]
 
@@ -48,7 +49,7 @@ def full_precision(model: PreTrainedModel, ranks: Ranks) -> Iterator[None]:
 
 
 class _Float32Weights:
-    """Hooks that exchange a module's bfloat16 weights for float32 ones. Under FSDP, which casts weights and inputs
+    """Hooks that exchange a module's 16-bit weights for float32 ones. Under FSDP, which casts weights and inputs
     between `note` and `convert`, these are the master weights."""
 
     def __init__(self, module: nn.Module, ranks: Ranks, *, recurse: bool) -> None:
@@ -63,7 +64,7 @@ class _Float32Weights:
 
     def convert(self, *_: object) -> Arguments | None:
         for name, master in self._masters.items():
-            if (parameter := self._module.get_parameter(name)).dtype == torch.bfloat16:
+            if (parameter := self._module.get_parameter(name)).dtype in DROPPED_BITS:
                 self._rounded.append((parameter, parameter.data))
                 if isinstance(master, DTensor) and master.dtype == torch.float32:
                     parameter.data = gathered(master, parameter.device, self._ranks)

@@ -135,8 +135,9 @@ class GradientNoise:
     Every part costs a pass over the gradient (about 1 ns per parameter on one core of a CPU) and BUCKETS numbers.
     """
 
-    def __init__(self, parameters: Iterable[Tensor], seed: int) -> None:
-        self._sketch = GradientSketch(parameters, seed)
+    def __init__(self, parameters: Iterable[Tensor], seed: int, loss_scale: float = 1.0) -> None:
+        """The parameters accumulate `loss_scale` times the gradient."""
+        self._sketch, self._loss_scale = GradientSketch(parameters, seed), loss_scale
         self._gradients: list[Tensor] = []
         """Sketches of the parts."""
         self._before = self._now = torch.zeros(BUCKETS, device=self._sketch.device)
@@ -147,7 +148,7 @@ class GradientNoise:
         """Record that a part has been added to the gradient. `share` is its share of the weight of all prompts in the
         step, `tokens` is the number of tokens generated for it, and `shadow` says whether its groups are
         shadow-uniform."""
-        self._before, self._now = self._now, self._sketch()
+        self._before, self._now = self._now, self._sketch() / self._loss_scale
         self._gradients.append(self._now.double() - self._before.double())
         self._parts.append((share, tokens, shadow))
 

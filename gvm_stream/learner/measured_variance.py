@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import NamedTuple
 
 import numpy as np
@@ -21,6 +22,7 @@ from gvm_stream.allocator.statistics.sampling_variance import SampledGroup
 from gvm_stream.config import Config
 from gvm_stream.learner.forward_backward import ForwardBackward
 from gvm_stream.learner.gradient_noise import GradientSketch
+from gvm_stream.learner.loss_scale import LossScale
 from gvm_stream.learner.measured_groups import GroupSampler, predicted_variances
 from gvm_stream.learner.out_of_memory import MemoryGuard
 from gvm_stream.learner.ranks import Ranks
@@ -74,6 +76,8 @@ class VarianceMeasurement:
         self._uniform_size, self._dtype = max(allocation.rollouts_per_prompt, 2), config.model.dtype
         self._passes, self._guard, self._ranks = passes, guard, ranks
         self._budget, self._sampler = TimeBudget(), GroupSampler()
+        self._loss_scale = LossScale(self._dtype)
+        """It is not that of the steps, which must not depend on how much there is time to measure."""
 
     def measure(
         self, batch: Sequence[SampleGroup], step: int, on_progress: Callable[[], None]
@@ -110,15 +114,29 @@ class VarianceMeasurement:
         for group in groups:
             distinct, sampled = {}, group.sampled()
             for response, sample in group.distinct().items():
-                with fast_products(compute_device(model), self._dtype, model):
-                    self._passes.add_score(sample, on_progress)
-                distinct[response] = group.group.weight * sketch()
-                model.zero_grad()
+                score = self._loss_scale.run(partial(self._score, sample, sketch, on_progress), self._overflowed)
+                distinct[response] = group.group.weight * score
             self._ranks.proceed()
             scores = [distinct[_identity(sample)] for sample in group.rollouts]
             variances.append(sampled.by_products(sketch.products(scores), self._uniform_size))
             gradients.append(scores[0].new_tensor(sampled.coefficients) @ torch.stack(scores))
         return np.array(variances), sketch.products(gradients)
+
+    def _score(
+        self, sample: Sample, sketch: GradientSketch, on_progress: Callable[[], None], loss_scale: float
+    ) -> torch.Tensor:
+        """Return the sketch of grad log pi of one response."""
+        model = self._passes.model
+        with fast_products(compute_device(model), self._dtype, model):
+            self._passes.add_score(sample, on_progress, loss_scale)
+        score = sketch() / loss_scale
+        model.zero_grad()
+        return score
+
+    def _overflowed(self, score: torch.Tensor) -> bool:
+        finite = bool(score.isfinite().all())
+        self._ranks.proceed()
+        return not all(self._ranks.gather(finite))
 
 
 class _UsableGroup(NamedTuple):

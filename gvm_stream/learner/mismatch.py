@@ -5,28 +5,28 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 
-import torch
 from transformers import PreTrainedModel
 
 from gvm_stream.config import Config, LearnerSection
 from gvm_stream.learner.publisher import rounding_of
+from gvm_stream.models.dtypes import has_16_bits
 from gvm_stream.models.loading import compute_device
-from gvm_stream.models.precision import fast_products
+from gvm_stream.models.precision import autocast, fast_products
 from gvm_stream.sample import Sample, SampleKind
 
 DRIFT_FACTOR = 2.0
 """Margin on the measured drift, which comes from other rollouts than those that are judged."""
 ROUNDINGS = 3.0
-"""Multiple of the model's rounding in bfloat16 to which the default limit rises."""
+"""Multiple of the model's rounding in 16 bits to which the default limit rises."""
 
 
 def on_policy_limit(config: Config, model: PreTrainedModel, mismatch: float) -> float:
     """Return `learner.max_logprob_mismatch`. Its default gives way to the model's rounding, which is measured only if
     `mismatch` exceeds it. All ranks must take part."""
-    limit, device = config.learner.max_logprob_mismatch, compute_device(model)
-    if mismatch <= limit or config.model.dtype != "bfloat16" or limit != LearnerSection().max_logprob_mismatch:
+    limit, device, dtype = config.learner.max_logprob_mismatch, compute_device(model), config.model.dtype
+    if mismatch <= limit or not has_16_bits(dtype) or limit != LearnerSection().max_logprob_mismatch:
         return limit
-    with fast_products(device, "bfloat16"), torch.autocast(device.type, torch.bfloat16, cache_enabled=False):
+    with fast_products(device, dtype), autocast(device, dtype, cache=False):
         return max(limit, ROUNDINGS * rounding_of(model, None, merged=False))
 
 

@@ -20,20 +20,21 @@ from gvm_stream.config import Config
 from gvm_stream.learner.model import set_kernels
 from gvm_stream.learner.tree_costs import why_rows
 from gvm_stream.methods import load_methods
+from gvm_stream.models.dtypes import has_16_bits
 from gvm_stream.models.forward import response_states
 from gvm_stream.models.head import head_of
 from gvm_stream.models.logprobs import token_logprobs
 from gvm_stream.models.packing import micro_batch
-from gvm_stream.models.precision import fast_products
+from gvm_stream.models.precision import autocast, fast_products
 from gvm_stream.models.sharing import hook_attention
 from gvm_stream.models.small import probe_model
 from gvm_stream.models.tree_attention import BLOCK
 from gvm_stream.sample import Sample
 
-TOLERANCE = {"float32": 1e-3, "tf32": 2e-2, "bfloat16": 5e-2}
+TOLERANCE = {"float32": 1e-3, "tf32": 2e-2, "float16": 2e-2, "bfloat16": 5e-2}
 """Error that always counts as rounding: in nats for log-probs, and relative to its norm for a gradient."""
 ROUNDING = 3
-"""Multiple of the plain way's own error in bfloat16 that counts as rounding too."""
+"""Multiple of the plain way's own error in 16 bits that counts as rounding too."""
 CHUNK = 100
 """Number of tokens in a chunk of logits. The short rows are one chunk, and the tree is several."""
 TEMPERATURE = 0.9
@@ -48,7 +49,8 @@ class Probe:
     """A small model of the architecture of `source`, made-up samples, and what the plain way computes of them."""
 
     def __init__(self, source: str, config: Config) -> None:
-        self._device, self._low = torch.device(config.learner.device), config.model.dtype == "bfloat16"
+        self._device, self._dtype = torch.device(config.learner.device), config.model.dtype
+        self._low = has_16_bits(self._dtype)
         self._low_weights = self._low and bool(config.learner.lora_rank or config.learner.ranks > 1)
         self._source, self._model = source, probe_model(source)
         self._batches = [self._samples(5, 12)]
@@ -60,14 +62,14 @@ class Probe:
     def difference(self, config: Config) -> str:
         """Return how the learner differs from the plain way with these settings, or an empty string."""
         logprobs, gradient = errors = self._errors(self._fast(config))
-        allowed = TOLERANCE["bfloat16" if self._low else "float32" if self._device.type == "cpu" else "tf32"]
+        allowed = TOLERANCE[self._dtype if self._low or self._device.type == "cpu" else "tf32"]
         if all(e <= allowed or (self._low and e <= ROUNDING * self._rounding[n]) for n, e in enumerate(errors)):
             return ""
         return f"log-probs differ from the plain computation by {logprobs:.2g} nats, and the gradient by {gradient:.1%}"
 
     @cached_property
     def _rounding(self) -> tuple[float, float]:
-        with fast_products(self._device, "bfloat16"):
+        with fast_products(self._device, self._dtype):
             return self._errors(self._plain(low=True))
 
     def _samples(self, prompt: int, response: int) -> list[Sample]:
@@ -82,7 +84,7 @@ class Probe:
     def _placed(self, model: PreTrainedModel, *, low: bool) -> PreTrainedModel:
         torch.nn.Module.to(model, self._device)
         for parameter in model.parameters() if low and self._low_weights else ():
-            parameter.data = parameter.data.bfloat16()
+            parameter.data = parameter.data.to(getattr(torch, self._dtype))
         return model
 
     def _plain(self, *, low: bool) -> _Result:
@@ -91,7 +93,7 @@ class Probe:
             rows = []
             for sample in samples:
                 tokens, first = torch.from_numpy(sample.token_ids).to(self._device).long(), sample.prompt_ids.size
-                with torch.autocast(self._device.type, torch.bfloat16, enabled=low):
+                with autocast(self._device, self._dtype if low else "float32"):
                     logits = model(input_ids=tokens[None], use_cache=False).logits[0, first - 1 : -1]
                 rows.append((logits.float() / TEMPERATURE).log_softmax(1).gather(1, tokens[first:, None])[:, 0])
             found.append(_backward(torch.cat(rows)))
@@ -106,7 +108,7 @@ class Probe:
             for number, samples in enumerate(self._batches):
                 batch = micro_batch(samples, self._device, tree=trees and number > 0)
                 with fast_products(self._device, config.model.dtype, model):
-                    with torch.autocast(self._device.type, torch.bfloat16, enabled=self._low):
+                    with autocast(self._device, self._dtype):
                         hidden, weight, softcap = head_of(model, response_states(model, batch))
                         logprobs, _ = token_logprobs(hidden, weight, batch.target_ids, TEMPERATURE, softcap, CHUNK)
                     found.append(_backward(logprobs))

@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
 from msgspec.structs import replace
 from torch import Tensor
@@ -21,15 +22,16 @@ from torch.func import functional_call
 from transformers import PreTrainedModel
 
 from gvm_stream.config import Config
-from gvm_stream.errors import WeightsError
+from gvm_stream.errors import ModelError, WeightsError
 from gvm_stream.learner.as_published import as_published
 from gvm_stream.learner.canary_text import canary_text
 from gvm_stream.learner.distributed import SharedFeed, weights_of
 from gvm_stream.learner.lora import adapter_file, adapter_weights, in_place_of
 from gvm_stream.learner.ranks import Ranks
 from gvm_stream.models.adapters import as_merged, has_adapter, iter_weights, whole
+from gvm_stream.models.dtypes import has_16_bits, overflow_advice
 from gvm_stream.models.loading import compute_device, skeleton
-from gvm_stream.models.precision import dithered, fast_products
+from gvm_stream.models.precision import dithered, dtype_name, fast_products
 from gvm_stream.models.vision.hooks import layout_argument, vision_of
 from gvm_stream.sizing.weights_folder import file_system
 from gvm_stream.weights.canary import canary_logprobs, canary_rounding, canary_tokens
@@ -45,7 +47,7 @@ KEEP = 4
 ROUNDING_EVERY = 20
 """Number of versions between two choices of the canary's text, each with a measurement of its rounding."""
 COARSE_ROUNDING = 0.5
-"""Rounding of log-probs, in nats, above which a run in bfloat16 advises float32."""
+"""Rounding of log-probs, in nats, above which a run in 16 bits advises float32."""
 
 
 class Publisher:
@@ -177,6 +179,9 @@ class Publisher:
                 self._rounding = self._ranks.share(rounding_of(model, weights, merged=self._merged, text=self._text))
                 self.warning = self.warning or rounding_warning(dtype, self._rounding)
             canary = canary_of(model, weights, self._rounding, merged=self._merged, text=self._text)
+        finite = bool(np.isfinite(np.frombuffer(canary.logprobs, "<f4")).all())
+        if (advice := overflow_advice(dtype)) and not self._ranks.share(finite):  # engines would only quarantine it
+            raise ModelError(f"the learner's log-probs of a short text are not finite in version {version}{advice}")
         return replace(
             canary, adapter=not self._merged, dtype=dtype, device=torch.device(self._config.learner.device).type
         )
@@ -216,8 +221,8 @@ def canary_of(
     (`distributed.weights_of`), or None if the model has them in that type itself. Unless `merged`, its adapter
     is computed beside the frozen weights. Its tokens begin with `text`. All ranks must take part."""
     tokens = _tokens(model, text)
-    cast = isinstance(model, FSDPModule) and any(one.dtype == torch.bfloat16 for one in (weights or {}).values())
-    with as_published(model, "bfloat16") if cast else nullcontext():
+    dtype = next(filter(has_16_bits, (dtype_name(one.dtype) for one in (weights or {}).values())), "float32")
+    with as_published(model, dtype) if isinstance(model, FSDPModule) else nullcontext():
         logprobs = canary_logprobs(partial(_forward, model, weights, merged), tokens.to(compute_device(model))).cpu()
     return Canary(tokens=tokens.numpy().astype("<i4").tobytes(), logprobs=logprobs.numpy().tobytes(), rounding=rounding)
 
@@ -234,10 +239,10 @@ def rounding_of(
 
 def rounding_warning(dtype: str, rounding: float) -> str:
     """Return advice if `rounding` is large enough to disturb training, or else an empty string."""
-    if dtype != "bfloat16" or rounding <= COARSE_ROUNDING:
+    if not has_16_bits(dtype) or rounding <= COARSE_ROUNDING:
         return ""
     return (
-        f'model.dtype = "bfloat16" rounds the log-probs of this model by {rounding:.2g} nats, which distorts sampling '
+        f'model.dtype = "{dtype}" rounds the log-probs of this model by {rounding:.2g} nats, which distorts sampling '
         'and importance weights, and can hide wrong weights; "float32" avoids that'
     )
 

@@ -7,6 +7,7 @@ import math
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -23,11 +24,12 @@ from gvm_stream.learner.batch_plan import BatchPlan, copies, has_advantage, plan
 from gvm_stream.learner.forward_backward import ForwardBackward, PackedStep
 from gvm_stream.learner.gradient_noise import GradientNoise
 from gvm_stream.learner.loss import TrainingObjective
+from gvm_stream.learner.loss_scale import LossScale, largest_coefficient
 from gvm_stream.learner.measured_variance import VarianceMeasurement
 from gvm_stream.learner.mini_batches import affordable_steps, deal, deal_rollouts, parts_of, parts_to_measure
 from gvm_stream.learner.mismatch import MismatchLimit, on_policy_limit
 from gvm_stream.learner.optimizers.choice import make_average, make_filter, make_optimizers
-from gvm_stream.learner.optimizers.clipping import GradientClipping
+from gvm_stream.learner.optimizers.clipping import GradientClipping, gradient_norm
 from gvm_stream.learner.optimizers.filter import GradientFilter
 from gvm_stream.learner.optimizers.lr_schedule import LearningRates
 from gvm_stream.learner.out_of_memory import MemoryGuard
@@ -37,6 +39,7 @@ from gvm_stream.learner.step_metrics import Skip, StepMetrics, named
 from gvm_stream.learner.success_replay import SuccessReplay
 from gvm_stream.methods import LearnerMethod, load_methods
 from gvm_stream.metrics.labels import SkipCause
+from gvm_stream.models.dtypes import overflow_advice
 from gvm_stream.models.loading import compute_device
 from gvm_stream.models.packing import computed_tokens, shared_tokens
 from gvm_stream.models.precision import fast_products
@@ -67,6 +70,15 @@ class StepResult(msgspec.Struct, frozen=True, kw_only=True):
     """Number of tokens that were not computed again, because they are in a prefix that samples share."""
 
 
+class _Gradient(NamedTuple):
+    """What the passes of a mini-batch give, besides the gradient in the parameters."""
+
+    packed: PackedStep
+    noise: GradientNoise | None
+    filter: GradientFilter
+    metrics: StepMetrics
+
+
 class _Done(NamedTuple):
     metrics: StepMetrics
     norm: float
@@ -83,7 +95,7 @@ class _Done(NamedTuple):
 class Trainer:
     """Trains `model` and owns its optimiser. It is not thread-safe, and everything happens on the device of the model.
 
-    With `model.dtype = "bfloat16"` and a model loaded in float32, passes run under bfloat16 autocast with the weights
+    With a `model.dtype` of 16 bits and a model loaded in float32, passes run under autocast with the weights
     that are published, and the float32 weights are the master weights. With several ranks, each calls the same methods
     with the same groups, and `model` must be sharded before. If there is a KL penalty, the reference model is loaded as
     well. Raise ConfigError for an unknown or invalid advantage, loss or optimiser.
@@ -105,6 +117,7 @@ class Trainer:
         self._optimizers = make_optimizers(model, config.learner)
         self._rates = LearningRates(config)
         self._clipping = GradientClipping(config.learner.max_grad_norm)
+        self._loss_scale = LossScale(config.model.dtype)
         self._control = RateControl(config, self._gradient, self._guard, self._ranks)
         self._variance = VarianceMeasurement(config, self._gradient, self._guard, self._ranks)
         self._average = make_average(model, config.learner)
@@ -239,7 +252,7 @@ class Trainer:
             f"random_{self._ranks.rank}": random_states.capture(self._device),
         }
         state |= self._methods.state_dict(LearnerMethod) | self._replay.state_dict() | self._control.state_dict()
-        state |= self._rates.state_dict() | self._clipping.state_dict()
+        state |= self._rates.state_dict() | self._clipping.state_dict() | self._loss_scale.state_dict()
         return state | (self._average.state_dict() if self._average else {})
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -251,6 +264,7 @@ class Trainer:
             random_states.restore(content, self._device)
         self._rates.load_state_dict(state)
         self._clipping.load_state_dict(state)
+        self._loss_scale.load_state_dict(state)
         self._control.load_state_dict(state)
         self._replay.load_state_dict(state)
         self._methods.load_state_dict(LearnerMethod, state)
@@ -289,23 +303,18 @@ class Trainer:
         because later ones include the effect of its steps."""
         learner = self._config.learner
         parts = prepared.parts
-
-        def gradient() -> tuple[PackedStep, GradientNoise | None, GradientFilter, StepMetrics]:
-            packed = self._gradient.within_limit(prepared)
-            noise = GradientNoise(self._model.parameters(), seed=step) if measured and len(parts) > 2 else None
-            chosen = make_filter(self._model, learner, noise)
-            chosen.proceed = self._ranks.proceed
-            with fast_products(self._device, self._config.model.dtype, self._model):
-                metrics = self._gradient.accumulate(packed, plan, chosen, self.trained_steps, on_progress)
-            return packed, noise, chosen, metrics
-
+        rows, trained = [row for part in parts for row in part.rows], self.trained_steps > 0
+        noise_seed = step if measured and len(parts) > 2 else None
         norm, clipped_norm, lr, started = 0.0, 0.0, 0.0, time.monotonic()
         try:
             with self._gradient.as_published():
-                packed, noise, chosen, metrics = self._guard.run(gradient)
+                packed, noise, chosen, metrics = self._loss_scale.run(
+                    partial(self._passes, prepared, plan, noise_seed, on_progress),
+                    self._overflowed,
+                    largest_coefficient(rows, every_rollout=self._objective.every_rollout),
+                )
             pass_seconds = time.monotonic() - started
             chosen.finish()
-            rows, trained = [row for part in parts for row in part.rows], self.trained_steps > 0
             for_lag = self._mismatch.for_lag(rows, metrics.mismatch, trained=trained) if first else math.inf
             skipped = metrics.problem(learner.max_logprob_mismatch, for_lag)
             if skipped and skipped.cause == "mismatch":
@@ -317,6 +326,8 @@ class Trainer:
                 lr, skipped = self._step(metrics, norm)
         finally:
             self._optimizers.zero_grad()
+        if skipped and skipped.cause == "not_finite":
+            skipped = Skip(skipped.cause, skipped.reason + overflow_advice(self._config.model.dtype))
         found = noise.result() if noise and not skipped else None
         if found:
             self._rates.measured(found)
@@ -324,6 +335,38 @@ class Trainer:
             row.rollout_id for part, out in zip(parts, chosen.left_out, strict=True) if not out for row in part.rows
         ]
         return _Done(metrics, norm, clipped_norm, packed, found, skipped, tuple(rollout_ids), pass_seconds, lr)
+
+    def _passes(
+        self,
+        prepared: PackedStep,
+        plan: BatchPlan,
+        noise_seed: int | None,
+        on_progress: Callable[[], None],
+        loss_scale: float,
+    ) -> _Gradient:
+        """Replace the gradient in the parameters by that of a mini-batch. With a `noise_seed`, measure its noise."""
+        model = self._model
+
+        def scaled() -> _Gradient:
+            packed = self._gradient.within_limit(prepared)
+            noise = None if noise_seed is None else GradientNoise(model.parameters(), noise_seed, loss_scale)
+            chosen = make_filter(model, self._config.learner, noise)
+            chosen.proceed = self._ranks.proceed
+            with fast_products(self._device, self._config.model.dtype, model):
+                metrics = self._gradient.accumulate(packed, plan, chosen, self.trained_steps, on_progress, loss_scale)
+            return _Gradient(packed, noise, chosen, metrics)
+
+        model.zero_grad()
+        gradient = self._guard.run(scaled)
+        if loss_scale != 1:
+            for parameter in model.parameters():
+                if parameter.grad is not None:
+                    parameter.grad.div_(loss_scale)
+        return gradient
+
+    def _overflowed(self, gradient: _Gradient) -> bool:
+        """A loss that is not finite comes from the forward pass, which no loss scale changes."""
+        return math.isfinite(gradient.metrics.total_loss) and not gradient_norm(self._model.parameters()).isfinite()
 
     def _step(self, metrics: StepMetrics, norm: float) -> tuple[float, Skip | None]:
         """Make a step with a gradient that had this norm. Return the rate, and the reason for a skip."""

@@ -26,7 +26,7 @@ from gvm_stream.models.forward import response_states
 from gvm_stream.models.head import head_of
 from gvm_stream.models.loading import compute_device
 from gvm_stream.models.logprobs import likeliest_tokens, token_logprobs
-from gvm_stream.models.precision import dithered, fast_products
+from gvm_stream.models.precision import autocast, dithered, fast_products
 from gvm_stream.models.sharing import keep_attention_fused
 from gvm_stream.sizing.memory_needs import measures_in_float32
 
@@ -104,11 +104,12 @@ class UpdateKl:
     def _passes(self) -> Iterator[None]:
         device = compute_device(self._model)
         learner = self._config.learner
+        dtype = "float32" if self._exact else self._config.model.dtype
         uncompiled = learner.compile and learner.attention != "flex_attention"  # too few passes to pay for compiling
         with (
             torch.no_grad(),
-            fast_products(device, "float32" if self._exact else "bfloat16", self._model),
-            torch.autocast(device.type, torch.bfloat16, enabled=not self._exact),
+            fast_products(device, dtype, self._model),
+            autocast(device, dtype),
             full_precision(self._model, self._ranks) if self._exact else nullcontext(),
             torch.compiler.set_stance("force_eager") if uncompiled else nullcontext(),
         ):

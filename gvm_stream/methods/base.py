@@ -162,7 +162,8 @@ class OptimizerStep:
 
 class LearnerMethod(Method):
     """Takes part in training. The hooks are called in this order, on every rank. If memory runs out, `before_batch`
-    or the hooks of a step are called again, and from then on steps have other micro-batches with the same samples."""
+    or the hooks of a step are called again, and from then on steps have other micro-batches with the same samples. The
+    hooks of a step are also called again if its gradient overflows in float16."""
 
     first_pass: ClassVar[bool] = False
     """True to have a forward pass without gradients over each optimiser step before `before_step`."""

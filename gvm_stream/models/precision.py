@@ -1,4 +1,4 @@
-"""Rounding error of float32 and bfloat16, and the fastest matrix multiplication on a CPU for either type."""
+"""Rounding error of each `model.dtype`, autocast to it, and the fastest matrix multiplication in it on a CPU."""
 
 from __future__ import annotations
 
@@ -15,6 +15,8 @@ from transformers import PreTrainedModel
 
 from gvm_stream.dependencies.private_names import dispatch_mode, has_native_bfloat16
 from gvm_stream.models import switches
+from gvm_stream.models.dtypes import has_16_bits
+from gvm_stream.models.rounding import DROPPED_BITS
 
 _PRODUCTS = {getattr(torch.ops.aten, name).default for name in ("mm", "addmm", "bmm", "baddbmm")}
 _BLOCK = 1 << 22
@@ -27,6 +29,17 @@ SHORT = 192
 """Number of queries below which sdpa on a CPU takes 32 at a time."""
 
 
+def dtype_name(dtype: torch.dtype) -> str:
+    """Return the name that a type has as `model.dtype`."""
+    return str(dtype).removeprefix("torch.")
+
+
+def autocast(device: torch.device, dtype: str, *, cache: bool = True) -> torch.autocast:
+    """Return the context in which float32 weights are computed with in `dtype`. With `cache`, each is cast once."""
+    low = getattr(torch, dtype) if has_16_bits(dtype) else None
+    return torch.autocast(device.type, low, enabled=low is not None, cache_enabled=cache)
+
+
 def dithered(model: PreTrainedModel, first_row: int) -> RemovableHandle:
     """Return a context in which the embeddings of the rows from `first_row` on are moved by their last bit.
 
@@ -37,7 +50,8 @@ def dithered(model: PreTrainedModel, first_row: int) -> RemovableHandle:
     def dither(module: nn.Module, inputs: object, output: Tensor) -> Tensor:
         noise = torch.rand(output.shape, generator=torch.Generator().manual_seed(0)) - 0.5
         noise[:first_row] = 0
-        dtype = torch.bfloat16 if torch.is_autocast_enabled(output.device.type) else output.dtype
+        device = output.device.type
+        dtype = torch.get_autocast_dtype(device) if torch.is_autocast_enabled(device) else output.dtype
         eps = max(torch.finfo(dtype).eps, _TF32_EPS if output.is_cuda else 0.0)
         return (output + output * (eps * noise.to(output.device))).to(output.dtype)
 
@@ -48,11 +62,12 @@ def fast_products(
     device: torch.device, dtype: str, model: PreTrainedModel | None = None
 ) -> AbstractContextManager[object]:
     """Return a context for passes of `model` in `dtype`. Without instructions for bfloat16, torch multiplies such
-    matrices up to fifteen times as slowly as it does in float32. For float32, see `onednn_is_exact`."""
+    matrices up to fifteen times as slowly as it does in float32, and few processors have any for float16. For float32,
+    see `onednn_is_exact`."""
     if device.type != "cpu" or switches.CPU_PRODUCTS in switches.turned_off:
         return nullcontext()
-    if dtype == "bfloat16":
-        return nullcontext() if has_native_bfloat16() else _Float32Products()
+    if has_16_bits(dtype):
+        return nullcontext() if dtype == "bfloat16" and has_native_bfloat16() else _Float32Products()
     wide = model is not None and getattr(model.config.get_text_config(), "hidden_size", 0) >= _ONEDNN_WIDTH
     return _onednn() if wide and onednn_is_exact() else nullcontext()
 
@@ -93,12 +108,13 @@ def _onednn() -> Iterator[None]:
 
 
 class _Float32Products(dispatch_mode()):  # type: ignore[misc]
-    """Multiplies bfloat16 matrices as hardware does: sums are float32, and the result is rounded once."""
+    """Multiplies 16-bit matrices as hardware does: sums are float32, and the result is rounded once."""
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # noqa: ANN401
-        if func in _PRODUCTS and all(arg.dtype == torch.bfloat16 for arg in args):
+        if func in _PRODUCTS and all(arg.dtype in DROPPED_BITS for arg in args):
+            dtype = args[0].dtype
             if func is torch.ops.aten.mm.default and args[1].numel() > _BLOCK:
                 left, blocks = args[0].float(), args[1].split(max(1, _BLOCK // len(args[1])), dim=1)
-                return torch.cat([func(left, block.float()).bfloat16() for block in blocks], dim=1)
-            return func(*(arg.float() for arg in args), **(kwargs or {})).bfloat16()
+                return torch.cat([func(left, block.float()).to(dtype) for block in blocks], dim=1)
+            return func(*(arg.float() for arg in args), **(kwargs or {})).to(dtype)
         return func(*args, **(kwargs or {}))

@@ -75,13 +75,14 @@ _KERNELS = AttentionInterface()
 def _memory_efficient(
     module: nn.Module, query: Tensor, key: Tensor, value: Tensor, mask: Tensor | None, **options: object
 ) -> tuple[Tensor, None]:
-    """Call sdpa as its memory-efficient kernel needs it: with keys and values for every head, and in float32."""
+    """Call sdpa as its memory-efficient kernel needs it: with keys and values for every head, and not in bfloat16."""
+    dtype = torch.float16 if value.dtype == torch.float16 else torch.float32
     ungrouped = copy(module)
     vars(ungrouped)["num_key_value_groups"] = 1
-    keys, values = (one.float().repeat_interleave(query.shape[1] // one.shape[1], 1) for one in (key, value))
-    mask = mask.float() if mask is not None and mask.is_floating_point() else mask
+    keys, values = (one.to(dtype).repeat_interleave(query.shape[1] // one.shape[1], 1) for one in (key, value))
+    mask = mask.to(dtype) if mask is not None and mask.is_floating_point() else mask
     with torch.autocast("cuda", enabled=False):
-        output, _ = _KERNELS["sdpa"](ungrouped, query.float(), keys, values, mask, **options)
+        output, _ = _KERNELS["sdpa"](ungrouped, query.to(dtype), keys, values, mask, **options)
     return output.to(value.dtype), None
 
 

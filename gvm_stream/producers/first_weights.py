@@ -6,6 +6,7 @@ import trio
 from msgspec.structs import replace
 
 from gvm_stream.config import Config
+from gvm_stream.models.dtypes import DTYPES
 from gvm_stream.wire.link import Link
 from gvm_stream.wire.messages import Heartbeat, NewWeights, Stop, WeightsInfo, Welcome
 
@@ -30,6 +31,6 @@ async def first_weights(link: Link, leave: trio.Event) -> bool:
 
 def with_learners_dtype(config: Config, weights: WeightsInfo | None) -> Config:
     """Return `config` with the type of these weights."""
-    if weights and weights.canary and weights.canary.dtype in ("float32", "bfloat16"):
+    if weights and weights.canary and weights.canary.dtype in DTYPES:
         return replace(config, model=replace(config.model, dtype=weights.canary.dtype))
     return config

@@ -20,7 +20,7 @@ from gvm_stream.weights.adapter_file import CONFIG, read_header
 from gvm_stream.weights.canary import canary_tokens
 from gvm_stream.weights.files import let_read
 
-EFFECT = {"float32": 0.1, "bfloat16": 1.0}
+EFFECT = {"float32": 0.1, "float16": 0.4, "bfloat16": 1.0}
 """Mean change of log-probs in nats that the adapter is to make, by `model.dtype`: many times what passes the test."""
 SIZES = tuple(0.002 * 2**power for power in range(8))
 """Standard deviations of the product of its factors, which are tried in turn."""

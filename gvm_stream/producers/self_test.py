@@ -24,6 +24,7 @@ from torch import Tensor
 from gvm_stream.config import ProducerSection
 from gvm_stream.errors import ModelError
 from gvm_stream.images.ids import PROBE
+from gvm_stream.models.dtypes import has_16_bits, overflow_advice
 from gvm_stream.models.loading import model_config
 from gvm_stream.models.vision.processor import PromptImages
 from gvm_stream.producers.engines.base import Completion, Engine, Float32, Request
@@ -33,9 +34,9 @@ from gvm_stream.weights.canary import canary_tokens
 TEMPERATURES = (0.5, 1.0, 1.5)
 RESPONSES, TOKENS, PROMPT = 3, 16, 6
 """Number of responses at each temperature, tokens per response, and tokens of the prompt."""
-LIMIT = {"float32": 2e-3, "bfloat16": 0.05}
+LIMIT = {"float32": 2e-3, "float16": 0.02, "bfloat16": 0.05}
 """Mean log-prob difference in nats that always passes, by `model.dtype`."""
-ROUNDINGS = {"float32": 5.0, "bfloat16": 2.5}
+ROUNDINGS = {"float32": 5.0, "float16": 2.5, "bfloat16": 2.5}
 """Multiple of the model's measured rounding error that also passes, by `model.dtype`."""
 EVIDENCE = 3.0
 """Number of standard errors by which a fault must fit better. For a correct engine it fits worse."""
@@ -92,6 +93,8 @@ def self_test(
     logits, rounding = reference_logits(
         model_path, weights, dtype, rows, images.kwargs if images else None, quantization
     )
+    if (advice := overflow_advice(dtype)) and not logits.isfinite().all():
+        raise ModelError(f"the logits with which the engine's self-test compares are not finite{advice}")
     if images:
         first = np.flatnonzero(samples[0][0].prompt_tokens < 0).max()
         samples = [
@@ -176,7 +179,7 @@ def judge(
     for temperature in TEMPERATURES:
         here = plain[temperatures == temperature]
         scale = 1 / min(temperature, 1)  # a low temperature enlarges the rounding of logits
-        least = LIMIT[dtype] * (scale if dtype == "bfloat16" else 1)
+        least = LIMIT[dtype] * (scale if has_16_bits(dtype) else 1)
         mean, limit = float(here.mean()), max(least, ROUNDINGS[dtype] * rounding * scale)
         if not (here.clamp(max=2 * limit).mean() if experts else mean) < limit:
             raise ModelError(

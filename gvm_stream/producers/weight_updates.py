@@ -24,7 +24,7 @@ LOAD_ATTEMPTS = 5
 """Number of failed weight updates in a row after which the producer gives up. Those within one heartbeat count once,
 or a fast learner would make a short fault the last."""
 NO_VERSION = "no version is in force: "
-TOLERANCE = {"float32": 1e-3, "bfloat16": 0.1}
+TOLERANCE = {"float32": 1e-3, "float16": 0.025, "bfloat16": 0.1}
 """Mean difference of the canary's log-probs in nats that always passes, by `model.dtype`."""
 TF32_TOLERANCE = 0.02
 """Canary tolerance in nats for float32 if the learner runs on a GPU, where it multiplies in TF32."""

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from gvm_stream.errors import ConfigError, ModelError, plain
 from gvm_stream.files import checkpoint_folders, require_access
+from gvm_stream.models.dtypes import DTYPES
 from gvm_stream.runner.model_folder import check_replaceable, replace_model
 
 if TYPE_CHECKING:
@@ -23,7 +24,6 @@ if TYPE_CHECKING:
     from gvm_stream.models.rounding import KeptUpdate
 
 WEIGHTS = "model.safetensors"
-DTYPES = ("bfloat16", "float16", "float32")
 MIN_KEPT = 0.8
 """Share of the update below which an export warns."""
 

@@ -1,6 +1,7 @@
 """Differences between the same chunk of two weights files, exact to the bit.
 
 A step at a small learning rate changes a few per cent of bfloat16 weights, most of them by one unit in the last place.
+In float16 it changes up to eight times as many, so that more chunks are sent whole.
 A delta has, for each 16-bit word that changed, its distance from the one before and its difference. They take a byte
 and half a byte; the few that need more are escaped, and follow at the end. Zstandard compresses both lists.
 

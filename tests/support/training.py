@@ -37,7 +37,7 @@ def make_model() -> LlamaForCausalLM:
 
 def make_config(learner: LearnerSection, max_lag: int = 1, temperature: float = 1.0, dtype: str = "float32") -> Config:
     return Config(
-        model=ModelSection(path="-", dtype="bfloat16" if dtype == "bfloat16" else "float32"),
+        model=ModelSection(path="-", dtype=dtype),
         data=DataSection(train="-"),
         allocation=AllocationSection(max_lag=max_lag),
         sampling=SamplingSection(temperature=temperature),

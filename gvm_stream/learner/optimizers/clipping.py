@@ -63,10 +63,14 @@ def clip_gradient(parameters: Iterable[nn.Parameter], max_norm: float) -> float:
     """Scale the gradient to a norm of at most `max_norm` and return the norm before that. A gradient whose norm is not
     finite is not changed."""
     parameters = list(parameters)
-    total: Tensor = get_total_norm([p.grad for p in parameters if p.grad is not None])
-    if isinstance(total, DTensor):  # the norm over all ranks
-        total = total.full_tensor()
+    total = gradient_norm(parameters)
     norm = float(total)
     if max_norm < norm + 1e-6 < math.inf:  # below, torch would multiply every gradient by 1
         clip_grads_with_norm_(parameters, max_norm, total)
     return norm
+
+
+def gradient_norm(parameters: Iterable[nn.Parameter]) -> Tensor:
+    """Return the norm of the gradient over all ranks."""
+    total: Tensor = get_total_norm([p.grad for p in parameters if p.grad is not None])
+    return total.full_tensor() if isinstance(total, DTensor) else total

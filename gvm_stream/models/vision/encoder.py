@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import nullcontext
 
 import torch
 from cachetools import LRUCache
@@ -12,7 +11,7 @@ from transformers import PreTrainedModel
 
 from gvm_stream.images.ids import image_ids
 from gvm_stream.models.loading import text_model
-from gvm_stream.models.precision import fast_products
+from gvm_stream.models.precision import dtype_name, fast_products
 from gvm_stream.models.vision.processor import FEATURE_BYTES, PromptImages
 from gvm_stream.sample import Int32
 
@@ -81,7 +80,7 @@ class VisionEncoder:
     def _encode(self, image: int, device: torch.device, tiles: slice = ALL) -> Tensor:
         arrays = self._images.processed(image).inputs
         inputs = {name: torch.from_numpy(one[:, tiles]).to(device) for name, one in arrays.items()}
-        with fast_products(device, "bfloat16") if self._model.dtype == torch.bfloat16 else nullcontext():
+        with fast_products(device, dtype_name(self._model.dtype)):
             output = self._model.base_model.get_image_features(**inputs, return_dict=True)  # type: ignore[operator]
         levels = [output.pooler_output, *(output.get("deepstack_features") or ())]
         return torch.stack([(one if isinstance(one, Tensor) else torch.cat(one)).flatten(0, -2) for one in levels], 1)

@@ -21,7 +21,7 @@ FILL_TOKENS = 8192
 """Maximum number of tokens, including padding, with which a cohort of several rows begins."""
 MIN_COLUMNS = 64
 """Minimum width of a chunk of a prefill. Linear attention pads narrower ones to this."""
-ROUNDING = {torch.float32: 1e-4, torch.bfloat16: 0.03}
+ROUNDING = {torch.float32: 1e-4, torch.float16: 0.005, torch.bfloat16: 0.03}
 """Relative difference up to which the logits of a chunked prefill count as those of one pass."""
 
 

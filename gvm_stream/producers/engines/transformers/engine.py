@@ -28,6 +28,7 @@ from torch import Tensor
 from transformers.modeling_layers import GradientCheckpointingLayer
 
 from gvm_stream.errors import DataError, ModelError
+from gvm_stream.models.dtypes import overflow_advice
 from gvm_stream.models.loading import text_model
 from gvm_stream.models.precision import fast_products
 from gvm_stream.models.vision.hooks import hook_images, layout_argument, vision_of
@@ -110,6 +111,7 @@ class TransformersEngine(QueuedEngine):
         # oneDNN would slow down sdpa with a single query, which only the other runners call.
         fast = dtype == "float32" and self._runner.shares
         self._fast_products = partial(fast_products, torch_device, dtype, model) if fast else nullcontext
+        self._dtype = dtype
         self._end_set = self._stop_set = frozenset(end_tokens)
         self._stop_tokens = self._rows.index(sorted(self._stop_set))
         """The end tokens, and all others at which any request has wanted to stop."""
@@ -367,7 +369,7 @@ class TransformersEngine(QueuedEngine):
                 if finish == "error":
                     error = (
                         f"request {request.id}: the logits of response token {len(response)} under policy version "
-                        f"{self.version} are not finite"
+                        f"{self.version} are not finite{overflow_advice(self._dtype)}"
                     )
                     self.generated_tokens -= 1
                 self._ended.append(
