@@ -19,8 +19,9 @@ from gvm_stream.config.file import load_config
 from gvm_stream.dependencies.unmatched import hide_unmatched
 from gvm_stream.errors import GvmStreamError
 from gvm_stream.processes.system import total_memory
+from gvm_stream.runner.gpus.fitting import changed
 from gvm_stream.runner.gpus.placement import described, place, visible_gpus
-from gvm_stream.runner.gpus.timing import batch_seconds, sampling_seconds, shares_gpus, training_seconds
+from gvm_stream.runner.gpus.timing import BatchSeconds, shares_gpus
 from gvm_stream.sizing.memory_needs import learner_memory, reduces_once, shape_of
 
 TARGETS = (
@@ -70,10 +71,9 @@ def plan_of(run: Path, report: dict[str, Any]) -> dict[str, Any]:
     if gpus:
         response = fmean(row["stats"].get("response_tokens") or 0 for row in rows)
         shared = shares_gpus(config, len(visible_gpus()))
-        training = training_seconds(config, shape, gpus[0], ranks, response=response)
-        sampling = sampling_seconds(config, shape, gpus[0], config.run.producers, shared=shared, response=response)
-        planned |= {"training": training, "generation": sampling}
-        planned["batch"] = batch_seconds(config, training, sampling, shared=shared)
+        placed = changed(config, {"learner.ranks": ranks})
+        seconds = BatchSeconds.of(placed, shape, gpus[0], shared=shared, response=response)
+        planned |= {"training": seconds.training, "generation": seconds.sampling, "batch": seconds.total}
     last = rows[-1]["stats"]
     measured = {"learner_memory": last.get("gpu_memory"), "lowered_tokens": last.get("lowered_tokens")}
     measured |= (report.get("costs") or {}).get("batch_seconds", {})

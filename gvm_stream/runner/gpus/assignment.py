@@ -12,6 +12,7 @@ from gvm_stream.errors import ConfigError
 from gvm_stream.gpu_info import BFLOAT16, Gpu
 from gvm_stream.runner.gpus.timing import training_seconds
 from gvm_stream.sizing.memory_needs import (
+    DTYPE_BYTES,
     USABLE,
     VLLM_SHARE,
     Shape,
@@ -27,6 +28,8 @@ from gvm_stream.sizing.memory_needs import (
 MIN_SLOTS, CACHE_SHARE = 16, 0.5
 """Minimum number of rollouts in a chosen cache of vLLM, and their length as a share of the maximum. Producers ask for
 no more than it holds."""
+MAX_HEAD_BYTES = 512
+"""Largest head whose attention kernel in vLLM fits the shared memory of a T4 (`benchmarks/gpu/attention_memory.py`)."""
 OFFLOADING_SHARE = 0.85
 """Share of the main memory that a chosen offloading may fill, for the whole run."""
 OWN_MEMORY = ("kv_cache_memory_bytes", "cpu_offload_gb", "quantization")
@@ -201,11 +204,8 @@ def _with_cache(
     learner on its GPUs."""
     options, vllm, devices = config.producer.engine_options, config.producer.engine == "vllm", len(placement.gpus)
     for gpu in placement.gpus:
-        if vllm and config.model.dtype == "bfloat16" and gpu.capability < BFLOAT16:
-            raise DoesNotFit(
-                f'vLLM has no model.dtype = "bfloat16" on GPU {gpu.number} ({gpu.name}, compute capability '
-                f"{gpu.capability})"
-            )
+        if vllm and gpu.capability < BFLOAT16:
+            _check_kernels(config, shape, gpu)
     alone = not rewards and all(busy[gpu] == 1 for gpu in placement.gpus)
     own_cache = options.get("kv_cache_memory_bytes", 0)
     if ":" in config.producer.engine or (not strict and (own_cache or (alone and options.keys() & OWN_MEMORY))):
@@ -233,6 +233,21 @@ def _with_cache(
     cache = int(min(room(gpu), full))
     share = max((cache + fixed) / gpu.memory for gpu in placement.gpus)
     return placement._replace(cache=cache, share=math.ceil(1000 * share) / 1000)
+
+
+def _check_kernels(config: Config, shape: Shape, gpu: Gpu) -> None:
+    """Raise DoesNotFit if vLLM cannot run the model on this GPU, which has no bfloat16."""
+    dtype = config.model.dtype
+    where = f"on GPU {gpu.number} ({gpu.name}, compute capability {gpu.capability})"
+    if dtype == "bfloat16":
+        raise DoesNotFit(f'vLLM has no model.dtype = "bfloat16" {where}')
+    has_own_attention = any(option.startswith("attention_") for option in config.producer.engine_options)
+    largest = MAX_HEAD_BYTES // DTYPE_BYTES[dtype]
+    if shape.head_size > largest and not has_own_attention:
+        raise DoesNotFit(
+            f'the model has attention heads of size {shape.head_size}, and with model.dtype = "{dtype}", vLLM takes at '
+            f"most {largest} {where}"
+        )
 
 
 def _gib(size: float) -> str:

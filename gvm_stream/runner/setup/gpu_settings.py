@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from gvm_stream.config.printing import toml_value
 from gvm_stream.gpu_info import BFLOAT16, OLDEST_FOR_VLLM, Gpu
 from gvm_stream.processes.system import total_memory, usable_cpus
-from gvm_stream.runner.gpus.fitting import PREFILL, changed, fit
+from gvm_stream.runner.gpus.fitting import PREFILL, RECOMPUTE, changed, fit, native_dtype
 from gvm_stream.runner.gpus.placement import names_of, place, shortage
 from gvm_stream.runner.gpus.reward_models import DEVICE, fit_with_reward_models
 from gvm_stream.runner.gpus.timing import running_rollouts, shares_gpus
@@ -16,11 +16,11 @@ from gvm_stream.sizing.memory_needs import shape_of
 
 REASONS = {
     "model.dtype": "nothing fits in float32",
-    "producer.engine": "the run needs bfloat16, which vLLM refuses on this GPU and torch emulates",
+    "producer.engine": "on this GPU, vLLM has no room or no kernels for the model in its type",
     "learner.lora_rank": "training all weights does not fit, so an adapter is trained (LoRA)",
     "model.quantization": "the whole weights do not fit under the adapter, and are rounded to 4 bits (QLoRA)",
     "learner.optimizer": "AdamW's moments do not fit in float32",
-    "learner.gradient_checkpointing": "all activations do not fit",
+    RECOMPUTE: "all activations fit only in slower passes, or not at all",
     "learner.offload_activations": "the inputs of the layers do not fit, and wait in main memory",
     "learner.offload_state": "weights and optimiser do not fit, and stay in main memory",
     "learner.micro_batch_tokens": "larger passes do not fit",
@@ -58,11 +58,14 @@ def fit_to_gpus(draft: Draft, gpus: Sequence[Gpu]) -> None:
     ):
         choose("producer.engine", "transformers", "vLLM's wheels lack this GPU, and torch must be one for CUDA 12.6")
     if old := oldest.capability < BFLOAT16 and "model.dtype" not in draft:
-        draft.decide("model.dtype", "float32", "")
+        draft.decide("model.dtype", native_dtype(draft.config(), gpus), "")
+    learner = draft.config().learner
+    if RECOMPUTE not in draft.fixed and learner.device.startswith("cuda") and not learner.offload_activations:
+        draft.revise(RECOMPUTE, False, "all activations fit, so no layer is computed twice")
     config = draft.config()
     keys = fit_with_reward_models(config, shape_of(config.model.source), gpus, total_memory(), draft.fixed)
     if old and "model.dtype" not in (keys or {}):
-        choose("model.dtype", "float32", f"compute capability {oldest.capability} has no bfloat16")
+        choose("model.dtype", config.model.dtype, f"compute capability {oldest.capability} has no bfloat16")
     if keys is None:
         place(config, gpus)  # which lets pass what may just fit
         if problem := shortage(config, gpus):
