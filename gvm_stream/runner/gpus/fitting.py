@@ -29,6 +29,8 @@ PREFILL = f"producer.engine_options.{PREFILL_OPTION}"
 RECOMPUTE = "learner.gradient_checkpointing"
 WORTH_A_KEY = 1.02
 """Speed-up from which a size is lowered although it fits."""
+WORTH_AN_ADAPTER = 1.25
+"""Speed-up from which an adapter is trained on one GPU although all weights fit. Its cheaper passes alone give less."""
 WORTH_SAYING = 1.15
 """Speed-up from which another division is advised."""
 
@@ -37,16 +39,40 @@ def fit(config: Config, shape: Shape, gpus: Sequence[Gpu], memory: int, fixed: C
     """Return the keys to change, none of them `fixed`, with which the run fits on `gpus` and in `memory` bytes of main
     memory; None if there are none. The first remedy that can fit is taken, with its fastest sizes and division."""
     for remedy in _remedies(config, gpus, fixed):
-        base = changed(config, remedy)
-        sizes = _sizes(base, fixed)
-        for shared in (False, True):
-            divisions = _divisions(base, len(gpus), fixed, shared=shared)
-            possible = [one for one in divisions if _fits(changed(base, one | sizes[-1]), shape, gpus, memory)]
-            tried = [(keys := one | size, changed(base, keys)) for one in possible for size in sizes]
-            tried.sort(key=lambda pair: _preference(pair[0], pair[1], shape, gpus[0], shared=shared))
-            for keys, candidate in tried:
-                if _fits(candidate, shape, gpus, memory):
-                    return _changed_keys(config, remedy | keys)
+        if (keys := _fastest(changed(config, remedy), shape, gpus, memory, fixed)) is not None:
+            return _changed_keys(config, remedy | keys)
+    return None
+
+
+def faster_with_adapter(
+    config: Config, keys: Keys, shape: Shape, gpu: Gpu, memory: int, fixed: Container[str]
+) -> Keys | None:
+    """Return the keys for an adapter on one GPU, if the fitting `keys` train all weights and are much slower. That is
+    so if the learner leaves the engine little room. A given learning rate is meant for all weights."""
+    whole = changed(config, keys)
+    if whole.learner.lora_rank or "learner.lora_rank" in fixed or whole.learner.lr != "auto":
+        return None
+    if not has_local_engines(whole):
+        return None
+    adapter: Keys = {"learner.lora_rank": LORA_RANK}
+    if (sizes := _fastest(changed(config, adapter), shape, [gpu], memory, fixed)) is None:
+        return None
+    with_whole = BatchSeconds.of(whole, shape, gpu, shared=True).total
+    with_adapter = BatchSeconds.of(changed(config, adapter | sizes), shape, gpu, shared=True).total
+    return adapter | sizes if with_whole > WORTH_AN_ADAPTER * with_adapter else None
+
+
+def _fastest(config: Config, shape: Shape, gpus: Sequence[Gpu], memory: int, fixed: Container[str]) -> Keys | None:
+    """Return the fastest sizes and division that fit. GPUs are shared only if nothing else does."""
+    sizes = _sizes(config, fixed)
+    for shared in (False, True):
+        divisions = _divisions(config, len(gpus), fixed, shared=shared)
+        possible = [one for one in divisions if _fits(changed(config, one | sizes[-1]), shape, gpus, memory)]
+        tried = [(keys := one | size, changed(config, keys)) for one in possible for size in sizes]
+        tried.sort(key=lambda pair: _preference(pair[0], pair[1], shape, gpus[0], shared=shared))
+        for keys, candidate in tried:
+            if _fits(candidate, shape, gpus, memory):
+                return keys
     return None
 
 

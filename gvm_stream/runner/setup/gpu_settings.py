@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from gvm_stream.config.printing import toml_value
 from gvm_stream.gpu_info import BFLOAT16, OLDEST_FOR_VLLM, Gpu
 from gvm_stream.processes.system import total_memory, usable_cpus
-from gvm_stream.runner.gpus.fitting import PREFILL, RECOMPUTE, changed, fit, native_dtype
+from gvm_stream.runner.gpus.fitting import PREFILL, RECOMPUTE, changed, faster_with_adapter, fit, native_dtype
 from gvm_stream.runner.gpus.placement import names_of, place, shortage
 from gvm_stream.runner.gpus.reward_models import DEVICE, fit_with_reward_models
 from gvm_stream.runner.gpus.timing import running_rollouts, shares_gpus
@@ -63,7 +63,12 @@ def fit_to_gpus(draft: Draft, gpus: Sequence[Gpu]) -> None:
     if RECOMPUTE not in draft.fixed and learner.device.startswith("cuda") and not learner.offload_activations:
         draft.revise(RECOMPUTE, False, "all activations fit, so no layer is computed twice")
     config = draft.config()
-    keys = fit_with_reward_models(config, shape_of(config.model.source), gpus, total_memory(), draft.fixed)
+    shape, reasons = shape_of(config.model.source), dict(REASONS)
+    keys = fit_with_reward_models(config, shape, gpus, total_memory(), draft.fixed)
+    if keys is not None and len(gpus) == 1 and DEVICE not in keys:
+        if faster := faster_with_adapter(config, keys, shape, gpus[0], total_memory(), draft.fixed):
+            keys = faster
+            reasons["learner.lora_rank"] = "all weights fit only in a much slower run, so an adapter is trained (LoRA)"
     if old and "model.dtype" not in (keys or {}):
         choose("model.dtype", config.model.dtype, f"compute capability {oldest.capability} has no bfloat16")
     if keys is None:
@@ -75,7 +80,7 @@ def fit_to_gpus(draft: Draft, gpus: Sequence[Gpu]) -> None:
         choose(DEVICE, device, "a GPU has room for the reward models")
     for key in filter(keys.__contains__, REASONS):
         for_adapter = key == "producer.engine" and changed(config, keys).sends_adapters
-        choose(key, keys[key], "vLLM has no kernels or no room for the adapter here" if for_adapter else REASONS[key])
+        choose(key, keys[key], "vLLM has no kernels or no room for the adapter here" if for_adapter else reasons[key])
     config = draft.config()
     if config.learner.offload_state:
         threads = max(1, (int(usable_cpus()) - config.run.producers) // (config.learner.ranks or 1))
