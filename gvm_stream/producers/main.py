@@ -163,10 +163,13 @@ async def relayed(
         yield engine, events
 
 
-def prepare_engine(config: Config, name: str) -> tuple[Callable[[], Engine], Callable[[Sequence[int]], str]]:
+def prepare_engine(
+    config: Config, name: str, *, max_length: int = 0
+) -> tuple[Callable[[], Engine], Callable[[Sequence[int]], str]]:
     """Do the heavy imports and return a function that creates the engine, to be called in the engine's thread, and a
-    function that decodes token ids to text. An engine that takes adapters begins with that of `model.path`."""
-    make, decode = _prepare(replace(config, producer=replace(config.producer, self_test=False)), name)
+    function that decodes token ids to text. An engine that takes adapters begins with that of `model.path`. With
+    `max_length`, it has room for sequences of that many tokens in place of those of the run."""
+    make, decode = _prepare(replace(config, producer=replace(config.producer, self_test=False)), name, max_length)
     if config.sends_adapters and is_adapter(config.model.source):
         return partial(_with_adapter, make, config.model.source), decode
     return make, decode
@@ -181,7 +184,9 @@ def _with_adapter(make: Callable[[], Engine], source: str) -> Engine:
     return engine
 
 
-def _prepare(config: Config, name: str) -> tuple[Callable[[], Engine], Callable[[Sequence[int]], str]]:
+def _prepare(
+    config: Config, name: str, max_length: int = 0
+) -> tuple[Callable[[], Engine], Callable[[Sequence[int]], str]]:
     if config.producer.may_use_gpu:
         check_driver()
     if config.producer.engine == "vllm":
@@ -195,7 +200,8 @@ def _prepare(config: Config, name: str) -> tuple[Callable[[], Engine], Callable[
     torch.set_num_threads(config.producer.threads)
     tokenizer = load_tokenizer(config.model.source, chat_template=config.data.chat_template)
     end_tokens = end_token_ids(tokenizer, config.model.source)
-    return _engine_factory(config, end_tokens, name), response_decoder(tokenizer, end_tokens)
+    make = _engine_factory(config, end_tokens, name, max_length or config.max_length)
+    return make, response_decoder(tokenizer, end_tokens)
 
 
 def _count_fetched(metrics: Metrics, form: str, size: int) -> None:
@@ -209,11 +215,11 @@ def _prepare_early(
     return head_start.take(config, make), decode
 
 
-def _engine_factory(config: Config, end_tokens: tuple[int, ...], name: str) -> Callable[[], Engine]:
+def _engine_factory(config: Config, end_tokens: tuple[int, ...], name: str, max_length: int) -> Callable[[], Engine]:
     from gvm_stream.producers.self_test import min_length
 
     path, producer, images = config.model.source, config.producer, run_images(config)
-    max_length = max(config.max_length, min_length(images))
+    max_length = max(max_length, min_length(images))
     adapters, quantization = config.sends_adapters, config.model.quantized
     rank = read_settings(path, ADAPTER).get("r", config.learner.lora_rank) if adapters else 0
     if producer.engine == "vllm":
@@ -232,7 +238,6 @@ def _engine_factory(config: Config, end_tokens: tuple[int, ...], name: str) -> C
                 weights="nccl" if producer.weights == "nccl" else "file",
                 nccl_address=config.stream.nccl_address if producer.weights == "nccl" else "",
                 lora_rank=rank,
-                kv_policy=producer.kv_policy,
                 images=images,
             )
             return VllmEngine(

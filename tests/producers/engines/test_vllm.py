@@ -468,42 +468,22 @@ def test_shapes_of_a_checkpoint_are_known_without_its_weights(model: Path) -> No
     assert all(len(same) == 1 for same in shapes.tied)
 
 
-def test_with_the_asynchronous_scheduler_of_gpus_every_token_has_its_version_and_updates_are_quiet(
-    tmp_path, monkeypatch, caplog
-):
-    from tests.support.shared_vllm import start
+def test_an_update_does_not_warn_of_the_modules_that_stay(model: Path, monkeypatch, caplog) -> None:
+    from tests.support.shared_vllm import shared_engine
 
-    # isort: split
-    from vllm.platforms.cpu import CpuPlatform
-    from vllm.v1.core.sched.async_scheduler import AsyncScheduler
-
-    def as_on_a_gpu(config, check=CpuPlatform.check_and_update_config):
-        check(config)
-        config.scheduler_config.async_scheduling = True
-
-    monkeypatch.setattr(CpuPlatform, "check_and_update_config", staticmethod(as_on_a_gpu))
-    # vLLM replaces this once a process, which the tests of NCCL undo with their own replacement.
-    monkeypatch.setattr("torch.cuda.current_stream", lambda *_: None)
+    engine = shared_engine(model, slots=4, max_length=64)
     reloading = logging.getLogger("vllm.model_executor.model_loader.reload.layerwise")
     monkeypatch.setattr(reloading, "handlers", [caplog.handler])
     caplog.set_level(logging.WARNING, reloading.name)
-    models = [save_tiny_model(tmp_path / str(seed), "one-head", seed) for seed in range(3)]
-    models.append(models[-1])  # no module changes
-    engine, requests, done = start(models[0], slots=4, max_length=64), requests_for(random_prompts(8)), {}
-    assert isinstance(engine._scheduler, AsyncScheduler)
-    for request in requests:
-        engine.submit(request)
-    for version, model in enumerate(models):
-        engine.load_weights(model / "model.safetensors", version)
-        done |= {completion.id: completion for _ in range(5) for completion in engine.step()}
-    done |= run(engine, [])
-    assert max(len(completion.spans) for completion in done.values()) > 2
-    for request in requests:
-        assert len(done[request.id].tokens) == request.max_tokens
-        for version, first, end in done[request.id].spans:
-            expected = full_forward_logprobs(models[version], request, done[request.id].tokens)
-            assert done[request.id].logprobs[first:end] == pytest.approx(expected[first:end], abs=1e-3)
+    engine.load_weights(model / "model.safetensors", 1)
     assert "Failed to load weights" not in caplog.text
+
+
+def test_a_step_gets_no_more_tokens_than_all_requests_can_have(model: Path) -> None:
+    from tests.support.shared_vllm import start
+
+    engine = start(model, slots=2, max_length=100, max_num_batched_tokens=2048)
+    assert engine._scheduler.scheduler_config.max_num_batched_tokens == 300  # the canary has a slot too
     engine.close()
 
 

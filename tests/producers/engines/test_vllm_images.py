@@ -36,7 +36,6 @@ SIZES = {"slots": 24, "max_length": 256}
 WITH_IMAGES = (
     *(flag for flag in FLAGS if flag != "--skip-tokenizer-init"),
     *("--no-mm-device-do-normalize", '--limit-mm-per-prompt={"video": 0}', f"--worker-extension-cls={EXTENSION}"),
-    "--no-async-scheduling",
 )
 LONG = "A text that fills the block of the cache with the image."
 VERSIONS = count(1)
@@ -107,7 +106,7 @@ def vllm(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
             from tests.support.shared_vllm import start_vllm
 
             options = {"kv_cache_memory_bytes": 1 << 26}
-            given = {"dtype": "float32", "seed": 0, "options": options, "kv_policy": "keep", "images": old.images}
+            given = {"dtype": "float32", "seed": 0, "options": options, "images": old.images}
             yield Vllm(old, new, llm=start_vllm(old.path, **SIZES, **given))
 
 

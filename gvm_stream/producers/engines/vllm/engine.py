@@ -3,6 +3,9 @@
 vLLM's scheduler and model run inside `step`, in the thread that calls it, and every token is recorded here as soon as
 it is sampled. The policy version of every token, and the tokens of an aborted request, are therefore known exactly.
 Generation pauses for a weight update because `step` is not called meanwhile.
+
+On a GPU, vLLM schedules asynchronously: `step` starts one step of the model and returns the tokens of the one before,
+so that the host's work overlaps with the GPU's. A weight update first finishes the step that is in flight.
 """
 
 from __future__ import annotations
@@ -34,6 +37,7 @@ from gvm_stream.checks.engine import VLLM_RANKS
 from gvm_stream.config import VLLM_TEMPERATURES, StreamSection
 from gvm_stream.errors import ConfigError, DataError, ModelError, WeightsError
 from gvm_stream.gpu_info import BFLOAT16, visible_gpus
+from gvm_stream.models.dtypes import runs_in_float16
 from gvm_stream.models.vision.processor import PromptImages
 from gvm_stream.producers.engines.base import Completion, EngineLoad, Float32, Int32, Request
 from gvm_stream.producers.engines.budget import step_tokens
@@ -50,7 +54,7 @@ from gvm_stream.producers.engines.vllm.pixels import (
     max_model_len,
     tile_size,
 )
-from gvm_stream.sizing.memory_needs import VLLM_SHARE
+from gvm_stream.sizing.memory_needs import PREFILL_OPTION, VLLM_SHARE
 from gvm_stream.weights.adapter_file import AdapterHeader, as_folder, read_header
 from gvm_stream.weights.causal_lm import Shapes, check_weights_file, expected_shapes
 from gvm_stream.weights.nccl_receiver import NcclWeights
@@ -76,6 +80,8 @@ class Sampled:
     """Id of the request in vLLM. It differs from the rollout id, which may be submitted again before vLLM has forgotten
     its last attempt."""
     prompt: VllmPrompt
+    likeliest: int
+    """Number of likeliest tokens whose log-probs vLLM reports beside the sampled one's; 0 unless sampling truncates."""
     tokens: list[int] = field(default_factory=list)
     logprobs: list[float] = field(default_factory=list)
     versions: list[tuple[int, int]] = field(default_factory=list)
@@ -179,6 +185,7 @@ class VllmEngine(QueuedEngine):
         )
 
     def load_weights(self, path: Path, version: int) -> None:
+        self._finish_steps_in_flight()
         if self._pull:
             self._pull(version)
         elif self._adapters:
@@ -188,6 +195,15 @@ class VllmEngine(QueuedEngine):
         self.version = version
         self._core.engine_core.set_weight_version(str(version))
         self._drop_cache()
+
+    def _finish_steps_in_flight(self) -> None:
+        """Wait until the device is idle, and record the tokens of the steps that vLLM has started. They are those of
+        the present version. Pipeline parallelism, too, leaves steps in flight."""
+        core = self._core.engine_core
+        core.pause_scheduler(mode="keep", clear_cache=False)  # this waits for the device, but takes no outputs
+        while core.batch_queue:
+            self._advance()
+        core.resume_scheduler()
 
     def _load_adapter(self, path: Path) -> None:
         header = read_header(path, self._adapter)
@@ -246,10 +262,11 @@ class VllmEngine(QueuedEngine):
 
     def _start(self, request: Request) -> None:
         try:
-            sampled = Sampled(request, self._new_key(request.id), self._prompts.of(request.prompt_tokens))
+            prompt = self._prompts.of(request.prompt_tokens)
         except (DataError, ModelError) as error:
             self._ended.append(without_tokens(request, "error", f"request {request.id}: {error}"))
             return
+        sampled = Sampled(request, self._new_key(request.id), prompt, wanted_logprobs(request, self._vocabulary))
         self._running[sampled.key] = sampled
         self._keys[request.id] = sampled.key
         params = SamplingParams(
@@ -260,7 +277,7 @@ class VllmEngine(QueuedEngine):
             max_tokens=request.max_tokens,
             stop_token_ids=[*self._end_tokens, *request.stop_token_ids],
             ignore_eos=True,  # `stop_token_ids` has all end tokens
-            logprobs=wanted_logprobs(request, self._vocabulary),
+            logprobs=sampled.likeliest,
             detokenize=False,
             output_kind=RequestOutputKind.FINAL_ONLY,
         )
@@ -290,7 +307,8 @@ class VllmEngine(QueuedEngine):
         before = self._computed_tokens()
         outputs = self._core.get_output().outputs
         self.activity += self._computed_tokens() > before
-        self._take_kept(outputs)
+        truncated: list[tuple[Sampled, EngineCoreOutput]] = []
+        finished: list[tuple[Sampled, FinishReason]] = []
         for output in outputs:
             sampled = self._running.get(output.request_id)
             if sampled is None:  # a request of `score`
@@ -301,32 +319,23 @@ class VllmEngine(QueuedEngine):
                 self.prefilled_tokens += output.prefill_stats.num_computed_tokens
             if output.new_token_ids:
                 self._take_tokens(sampled, output)
+                if sampled.likeliest:
+                    truncated.append((sampled, output))
             if output.finish_reason is not None:
-                self._finish(sampled, output.finish_reason)
+                finished.append((sampled, output.finish_reason))
+        _take_kept(truncated)
+        for sampled, reason in finished:
+            self._finish(sampled, reason)
 
     def _computed_tokens(self) -> int:
         return sum(request.num_computed_tokens for request in self._scheduler.running)
-
-    def _take_kept(self, outputs: Sequence[EngineCoreOutput]) -> None:
-        """Record the kept tokens and the log-probs of truncated sampling, for all requests of a step at once."""
-        owners, ids, logprobs = [], [], []
-        for output in outputs:
-            sampled, new = self._running.get(output.request_id), output.new_logprobs
-            if sampled and new and (wanted := wanted_logprobs(sampled.request, self._vocabulary)):
-                for row in range(len(output.new_token_ids)):
-                    owners.append(sampled)
-                    ids.append(new.logprob_token_ids[row, : 1 + wanted])
-                    logprobs.append(new.logprobs[row, : 1 + wanted])
-        for owner, kept, logprob in zip(owners, *kept_of(ids, logprobs), strict=True):
-            owner.kept.append(kept)
-            owner.logprobs.append(logprob)
 
     def _take_tokens(self, sampled: Sampled, output: EngineCoreOutput) -> None:
         assert output.new_logprobs is not None
         if not sampled.versions or sampled.versions[-1][0] != self.version:
             sampled.versions.append((self.version, len(sampled.tokens)))
         sampled.tokens += output.new_token_ids
-        if not wanted_logprobs(sampled.request, self._vocabulary):
+        if not sampled.likeliest:
             sampled.logprobs += output.new_logprobs.logprobs[:, 0].tolist()
         self.generated_tokens += len(output.new_token_ids)
 
@@ -358,6 +367,20 @@ class VllmEngine(QueuedEngine):
                 self._llm.collective_rpc("reset_encoder_cache")
 
 
+def _take_kept(outputs: Sequence[tuple[Sampled, EngineCoreOutput]]) -> None:
+    """Record the kept tokens and the log-probs of truncated sampling, for all requests of a step at once."""
+    owners, ids, logprobs = [], [], []
+    for sampled, output in outputs:
+        assert output.new_logprobs is not None
+        for row in range(len(output.new_token_ids)):
+            owners.append(sampled)
+            ids.append(output.new_logprobs.logprob_token_ids[row, : 1 + sampled.likeliest])
+            logprobs.append(output.new_logprobs.logprobs[row, : 1 + sampled.likeliest])
+    for owner, kept, logprob in zip(owners, *kept_of(ids, logprobs), strict=True):
+        owner.kept.append(kept)
+        owner.logprobs.append(logprob)
+
+
 def _feature(placeholder: Placeholder, salt: str) -> multimodal.MultiModalFeatureSpec:
     item, offset, length = placeholder
     flat = multimodal.MultiModalFlatField(slices=[slice(None)])
@@ -383,7 +406,6 @@ def start_vllm(
     seed: int,
     options: dict[str, Any],
     weights: Literal["file", "nccl"] = "file",
-    kv_policy: Literal["recompute", "keep"] = "recompute",
     images: PromptImages | None = None,
     lora_rank: int = 0,
     nccl_address: str = "",
@@ -404,11 +426,12 @@ def start_vllm(
         "logprobs_mode": "processed_logprobs",
         "enable_prefix_caching": True,
         "skip_tokenizer_init": not images,  # vLLM makes its own processor in any case
-        # With `keep`, a step that runs during an update would give its tokens the wrong version.
-        "async_scheduling": False if kv_policy == "keep" else None,
         "weight_transfer_config": WeightTransferConfig(backend=BACKEND if weights == "file" else weights),
     }
     check_engine_options(options)
+    prefill = options.get(PREFILL_OPTION)
+    if isinstance(prefill, int):  # before 0.35, vLLM's warm-up fails if it exceeds what all requests can have
+        options = options | {PREFILL_OPTION: min(prefill, ours["max_num_seqs"] * ours["max_model_len"])}
     if lora_rank:
         ours |= {"enable_lora": True, "max_lora_rank": next(rank for rank in VLLM_RANKS if rank >= lora_rank)}
     if images:
@@ -417,9 +440,10 @@ def start_vllm(
             if options.get(name):
                 raise ConfigError(f"producer.engine_options.{name} = true; expected false with data.images = true")
     if dtype == "bfloat16" and (old := [gpu for gpu in visible_gpus()[:1] if gpu.capability < BFLOAT16]):
+        instead = "float16" if runs_in_float16(model_path) else "float32"
         raise ConfigError(
             f'vLLM has no model.dtype = "bfloat16" on a {old[0].name} (compute capability {old[0].capability}); '
-            'expected "float32" in all processes, or producer.engine = "transformers"'
+            f'expected "{instead}" in all processes, or producer.engine = "transformers"'
         )
     defaults: dict[str, Any] = {"gpu_memory_utilization": VLLM_SHARE} if torch.cuda.is_available() else ON_CPU
     shapes = expected_shapes(model_path)  # vLLM changes the classes of the families that it runs by transformers

@@ -199,7 +199,7 @@ class VllmServer:
 
     async def pause(self, *, clear_cache: bool, step_s: float = 0.0) -> None:
         """Stop generating until `resume`. With `clear_cache`, running requests are computed again afterwards. The
-        server first ends its step, which may take `step_s`."""
+        server first ends the steps in flight, which may take `step_s`. Their tokens thus have the old version."""
         self._uploads.clear()
         await self._post(f"pause?mode=keep&clear_cache={str(clear_cache).lower()}", {}, max(ANSWER_S, step_s))
 
@@ -229,16 +229,10 @@ class VllmServer:
         bodies = {"init_weight_transfer_engine": {"init_info": info}, "update_weights": {"update_info": info}}
         await self._post(name, bodies.get(name, info if name == "finish_weight_update" else {}), WORK_S)
 
-    async def start(
-        self, version: int, longest: int, *, by_file: bool, exact_versions: bool, lora_rank: int = 0, logprobs: int = 0
-    ) -> None:
+    async def start(self, version: int, longest: int, *, by_file: bool, lora_rank: int = 0, logprobs: int = 0) -> None:
         """Prepare the server for requests and weight updates, beginning with policy version `version`. Raise
         `ModelError` if it cannot run sequences of `longest` tokens, take adapters of `lora_rank`, or report this number
-        of `logprobs`.
-
-        `exact_versions` says that running requests continue after an update without being computed again. A server that
-        schedules a step while the one before still runs would then give one token of each the wrong version.
-        """
+        of `logprobs`."""
         model = (await self._ask("GET", "v1/models", None, ANSWER_S)).json()["data"][0]
         if model["max_model_len"] < longest:
             raise ModelError(
@@ -249,11 +243,6 @@ class VllmServer:
         scheduler = settings["scheduler_config"]
         # On a CPU, vLLM fails when it computes a prompt in several parts and the request has a seed.
         self._takes_seeds = settings["device_config"]["device"] != "cpu" or not scheduler["enable_chunked_prefill"]
-        if exact_versions and scheduler["async_scheduling"]:
-            raise ModelError(
-                f'the server {self.url} would give tokens the wrong version with producer.kv_policy = "keep": start it '
-                "with --no-async-scheduling"
-            )
         if lora_rank and lora_rank > (settings["lora_config"] or {}).get("max_lora_rank", 0):
             raise ModelError(
                 f"the server {self.url} takes no adapter of learner.lora_rank = {lora_rank}: start it with "

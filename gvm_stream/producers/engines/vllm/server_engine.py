@@ -343,7 +343,7 @@ class VllmServerEngine(QueuedEngine):
 
     def _start(self, replica: Replica) -> None:
         server = replica.server
-        start = partial(server.start, by_file=not self._pull_as, exact_versions=not self._recompute)
+        start = partial(server.start, by_file=not self._pull_as)
         self._call(partial(start, lora_rank=self._lora_rank, logprobs=self._logprobs), self.version, self._longest)
         if self._images:
             self._call(server.start_images, self._probe, tile_size(self._images))
