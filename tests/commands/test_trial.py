@@ -47,6 +47,29 @@ def test_a_large_model_is_tried_as_a_small_one_with_the_settings_of_the_run(engi
     assert "a small random model of this architecture" in finding.found
 
 
+@pytest.mark.vllm
+def test_a_run_whose_responses_exceed_the_cache_of_the_trial_passes(tmp_path):
+    """The cache of this model takes 64 KiB for a token, so the trial's holds 4,096."""
+    heads = {"num_attention_heads": 32, "num_key_value_heads": 32, "head_dim": 128}
+    model = save_family("Llama", tmp_path, num_hidden_layers=2, max_position_embeddings=16384, **heads)
+    keys = [
+        f"model.path={model}",
+        "model.dtype=float32",
+        "sampling.max_tokens=4608",
+        "eval.max_tokens=8192",
+        "verifier.overlong.mode=penalty",
+        "verifier.overlong.buffer_tokens=1024",
+        "producer.engine=vllm",
+        "producer.engine_options.max_num_batched_tokens=2048",
+        "producer.engine_options.max_num_scheduled_tokens=2048",
+        "producer.engine_options.long_prefill_token_threshold=1024",
+    ]
+    with quick_start(vllm=True):
+        finding = trial.trial(load_config(CONFIG, keys))
+    assert finding.result == "ok", finding
+    assert "with the model;" in finding.found
+
+
 def test_a_trial_that_hangs_is_ended(monkeypatch):
     monkeypatch.setattr(trial, "TIMEOUT_S", 0.1)
     assert "has not ended after 0.1 s" in trial.trial(load_config(CONFIG)).found

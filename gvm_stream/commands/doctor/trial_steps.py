@@ -44,10 +44,21 @@ from gvm_stream.verify.verdict import VerdictScored
 from gvm_stream.wire.images import run_images
 
 PROMPT_TOKENS, TOKENS = 8, 8
+MAX_LENGTH = 64
+"""Length of the sequences that the engine has room for, enough for the self-test. Those of the run may need far more
+cache than the trial has."""
 RESPONSES = 8
 """Number of responses, of which the longest is taken. One that ends at once would not read the engine's cache."""
 FRUGAL_VLLM = {"kv_cache_memory_bytes": 1 << 28, "gpu_memory_utilization": 0.2}
 """Arguments with which vLLM leaves room for the learner. On a GPU it compiles and records CUDA graphs, as in a run."""
+SIZES_OF_THE_RUN = (
+    "max_num_batched_tokens",
+    "max_num_scheduled_tokens",
+    "max_num_active_seqs",
+    "long_prefill_token_threshold",
+    "num_gpu_blocks_override",
+)
+"""Arguments of vLLM that go with the slots, lengths and memory of the run, and that the trial leaves out."""
 
 
 class TrialRollout(msgspec.Struct, frozen=True):
@@ -72,7 +83,7 @@ def produce(config: Config, small: str) -> TrialRollout:
     with suppress(GvmStreamError):  # other checks say why
         first = None if config.environment.id else first_prompt(config, None, ImageStore(Path(config.run.dir) / IMAGES))
     config = _minimal_engine_config(_with_model(config, small))
-    make, decode = prepare_engine(config, "doctor")
+    make, decode = prepare_engine(config, "doctor", max_length=min(config.max_length, MAX_LENGTH))
     prompt = np.arange(10, 10 + min(PROMPT_TOKENS, config.max_length - 1), dtype=np.int32)
     tokens = min(TOKENS, config.max_length - len(prompt))
     if images := run_images(config):  # engines have room for it, because of the canary
@@ -189,10 +200,9 @@ def _minimal_engine_config(config: Config) -> Config:
     """Return the configuration of an engine for a few short requests, which gets no weights from anywhere."""
     producer = replace(config.producer, slots=RESPONSES)
     if producer.engine == "vllm":
-        length = {"max_prompt_tokens": min(config.data.max_prompt_tokens, 32)}
-        config = replace(config, data=replace(config.data, **length))
+        options = {name: value for name, value in producer.engine_options.items() if name not in SIZES_OF_THE_RUN}
         weights = "file" if producer.weights == "nccl" else producer.weights
-        producer = replace(producer, weights=weights, engine_options=producer.engine_options | FRUGAL_VLLM)
+        producer = replace(producer, weights=weights, engine_options=options | FRUGAL_VLLM)
     return replace(config, producer=producer)
 
 
