@@ -47,6 +47,13 @@ def test_a_large_model_is_tried_as_a_small_one_with_the_settings_of_the_run(engi
     assert "a small random model of this architecture" in finding.found
 
 
+@pytest.mark.parametrize("engine", ["transformers", pytest.param("vllm", marks=pytest.mark.vllm)])
+def test_a_run_in_float16_passes(engine):
+    with quick_start(vllm=engine == "vllm"):
+        finding = trial.trial(load_config(CONFIG, ["model.dtype=float16", f"producer.engine={engine}"]))
+    assert finding.result == "ok", finding
+
+
 @pytest.mark.vllm
 def test_a_run_whose_responses_exceed_the_cache_of_the_trial_passes(tmp_path):
     """The cache of this model takes 64 KiB for a token, so the trial's holds 4,096."""

@@ -80,7 +80,7 @@ def trial(config: Config) -> Finding:
         + f"; {time.monotonic() - started:.0f} s"
     )
     if result.only_rounding:
-        return Finding("warn", found, 'bfloat16 rounds this model coarsely; set model.dtype = "float32"')
+        return Finding("warn", found, f'{config.model.dtype} rounds this model coarsely; set model.dtype = "float32"')
     if not served and not result.mismatch <= config.learner.max_logprob_mismatch:
         return Finding("fail", found, f"engine and learner do not compute the same; {ADVICE}")
     if result.fast_paths:

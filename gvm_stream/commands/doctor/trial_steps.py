@@ -32,6 +32,7 @@ from gvm_stream.dependencies.unmatched import hide_unmatched
 from gvm_stream.errors import GvmStreamError, ModelError
 from gvm_stream.images.ids import PROBE
 from gvm_stream.images.store import IMAGES, ImageStore
+from gvm_stream.models.dtypes import overflow_advice
 from gvm_stream.models.files import base_of, is_adapter
 from gvm_stream.processes.attempts import report_failure
 from gvm_stream.processes.event_loop import run_process
@@ -159,7 +160,7 @@ def learn(config: Config, small: str) -> TrialResult:
     from gvm_stream.learner.ranks import Ranks
     from gvm_stream.models.forward import response_logprobs
     from gvm_stream.models.packing import micro_batch
-    from gvm_stream.models.precision import fast_products
+    from gvm_stream.models.precision import autocast, fast_products
 
     import_module("gvm_stream.learner.main")  # all that a learner imports
     torch.set_num_threads(config.learner.threads)
@@ -173,12 +174,12 @@ def learn(config: Config, small: str) -> TrialResult:
     prompt, tokens = (np.fmod(np.array(ids, np.int32), size) for ids in (rollout.prompt, rollout.tokens))
     batch = micro_batch([Sample.of(prompt, tokens, np.array(rollout.logprobs, np.float32))], device)
     with fast_products(device, dtype):
-        with torch.autocast(device.type, torch.bfloat16, enabled=dtype == "bfloat16"):
+        with autocast(device, dtype):
             logprobs = response_logprobs(model, batch, 1.0)
         torch.autograd.backward(logprobs.sum())
     norm = float(torch.nn.utils.get_total_norm([one.grad for one in model.parameters() if one.grad is not None]))
     if not 0 < norm < math.inf:
-        raise ModelError(f"the gradient has the norm {norm}")
+        raise ModelError(f"the gradient has the norm {norm}{overflow_advice(dtype)}")
     mismatch = 0.0 if served else float((logprobs.detach() - batch.logprobs).abs().mean())
     only_rounding = learner.max_logprob_mismatch < mismatch <= on_policy_limit(config, model, mismatch)
     return TrialResult(len(tokens), rollout.verdict, rollout.scored, norm, mismatch, tuple(warnings), only_rounding)
