@@ -80,8 +80,6 @@ class Sampled:
     """Id of the request in vLLM. It differs from the rollout id, which may be submitted again before vLLM has forgotten
     its last attempt."""
     prompt: VllmPrompt
-    likeliest: int
-    """Number of likeliest tokens whose log-probs vLLM reports beside the sampled one's; 0 unless sampling truncates."""
     tokens: list[int] = field(default_factory=list)
     logprobs: list[float] = field(default_factory=list)
     versions: list[tuple[int, int]] = field(default_factory=list)
@@ -262,11 +260,10 @@ class VllmEngine(QueuedEngine):
 
     def _start(self, request: Request) -> None:
         try:
-            prompt = self._prompts.of(request.prompt_tokens)
+            sampled = Sampled(request, self._new_key(request.id), self._prompts.of(request.prompt_tokens))
         except (DataError, ModelError) as error:
             self._ended.append(without_tokens(request, "error", f"request {request.id}: {error}"))
             return
-        sampled = Sampled(request, self._new_key(request.id), prompt, wanted_logprobs(request, self._vocabulary))
         self._running[sampled.key] = sampled
         self._keys[request.id] = sampled.key
         params = SamplingParams(
@@ -277,7 +274,7 @@ class VllmEngine(QueuedEngine):
             max_tokens=request.max_tokens,
             stop_token_ids=[*self._end_tokens, *request.stop_token_ids],
             ignore_eos=True,  # `stop_token_ids` has all end tokens
-            logprobs=sampled.likeliest,
+            logprobs=wanted_logprobs(request, self._vocabulary),
             detokenize=False,
             output_kind=RequestOutputKind.FINAL_ONLY,
         )
@@ -307,8 +304,7 @@ class VllmEngine(QueuedEngine):
         before = self._computed_tokens()
         outputs = self._core.get_output().outputs
         self.activity += self._computed_tokens() > before
-        truncated: list[tuple[Sampled, EngineCoreOutput]] = []
-        finished: list[tuple[Sampled, FinishReason]] = []
+        self._take_kept(outputs)
         for output in outputs:
             sampled = self._running.get(output.request_id)
             if sampled is None:  # a request of `score`
@@ -319,23 +315,32 @@ class VllmEngine(QueuedEngine):
                 self.prefilled_tokens += output.prefill_stats.num_computed_tokens
             if output.new_token_ids:
                 self._take_tokens(sampled, output)
-                if sampled.likeliest:
-                    truncated.append((sampled, output))
             if output.finish_reason is not None:
-                finished.append((sampled, output.finish_reason))
-        _take_kept(truncated)
-        for sampled, reason in finished:
-            self._finish(sampled, reason)
+                self._finish(sampled, output.finish_reason)
 
     def _computed_tokens(self) -> int:
         return sum(request.num_computed_tokens for request in self._scheduler.running)
+
+    def _take_kept(self, outputs: Sequence[EngineCoreOutput]) -> None:
+        """Record the kept tokens and the log-probs of truncated sampling, for all requests of a step at once."""
+        owners, ids, logprobs = [], [], []
+        for output in outputs:
+            sampled, new = self._running.get(output.request_id), output.new_logprobs
+            if sampled and new and (wanted := wanted_logprobs(sampled.request, self._vocabulary)):
+                for row in range(len(output.new_token_ids)):
+                    owners.append(sampled)
+                    ids.append(new.logprob_token_ids[row, : 1 + wanted])
+                    logprobs.append(new.logprobs[row, : 1 + wanted])
+        for owner, kept, logprob in zip(owners, *kept_of(ids, logprobs), strict=True):
+            owner.kept.append(kept)
+            owner.logprobs.append(logprob)
 
     def _take_tokens(self, sampled: Sampled, output: EngineCoreOutput) -> None:
         assert output.new_logprobs is not None
         if not sampled.versions or sampled.versions[-1][0] != self.version:
             sampled.versions.append((self.version, len(sampled.tokens)))
         sampled.tokens += output.new_token_ids
-        if not sampled.likeliest:
+        if not wanted_logprobs(sampled.request, self._vocabulary):
             sampled.logprobs += output.new_logprobs.logprobs[:, 0].tolist()
         self.generated_tokens += len(output.new_token_ids)
 
@@ -365,20 +370,6 @@ class VllmEngine(QueuedEngine):
             if self._images:  # the core's own method warns of unfinished requests, but all have been put back
                 self._scheduler.reset_encoder_cache()
                 self._llm.collective_rpc("reset_encoder_cache")
-
-
-def _take_kept(outputs: Sequence[tuple[Sampled, EngineCoreOutput]]) -> None:
-    """Record the kept tokens and the log-probs of truncated sampling, for all requests of a step at once."""
-    owners, ids, logprobs = [], [], []
-    for sampled, output in outputs:
-        assert output.new_logprobs is not None
-        for row in range(len(output.new_token_ids)):
-            owners.append(sampled)
-            ids.append(output.new_logprobs.logprob_token_ids[row, : 1 + sampled.likeliest])
-            logprobs.append(output.new_logprobs.logprobs[row, : 1 + sampled.likeliest])
-    for owner, kept, logprob in zip(owners, *kept_of(ids, logprobs), strict=True):
-        owner.kept.append(kept)
-        owner.logprobs.append(logprob)
 
 
 def _feature(placeholder: Placeholder, salt: str) -> multimodal.MultiModalFeatureSpec:
