@@ -20,6 +20,7 @@ from gvm_stream.producers.engines.base import Completion, Engine, Int32, Request
 from gvm_stream.weights.causal_lm import expected_shapes
 from gvm_stream.weights.files import checksum
 from tests.support import ROOT, forks
+from tests.support.asynchronous_vllm import scheduling_as_on_a_gpu
 from tests.support.stream_processes import free_address
 from tests.support.tiny_models import (
     cache_argument,
@@ -56,7 +57,9 @@ def perturbed(folder: Path, model: Path, version: int) -> Path:
     return path
 
 
-def assert_spans_are_right(completions: Iterable[Completion], requests: list[Request], weights: list[Path]) -> None:
+def assert_spans_are_right(
+    completions: Iterable[Completion], requests: list[Request], weights: list[Path] | dict[int, Path]
+) -> None:
     """Every token's log-prob is that of the weights its span names."""
     for completion in completions:
         request = requests[completion.id]
@@ -411,7 +414,8 @@ def load_on_two_workers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None
     old, new = (save_tiny_model(tmp_path / str(seed), "two-heads", seed) for seed in (0, 1))
     broken = tmp_path / "broken.safetensors"
     broken.write_bytes(b"no tensors")
-    engine = start(old, slots=4, max_length=64, tensor_parallel_size=2)
+    with scheduling_as_on_a_gpu():
+        engine = start(old, slots=4, max_length=64, tensor_parallel_size=2)
     try:
         engine.load_weights(old / "model.safetensors", 1)
         for version in (2, 3):  # the second shows that no worker is left in the first
@@ -429,6 +433,13 @@ def load_on_two_workers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None
             assert completion.spans == ((version, 0, 12),)
             expected = full_forward_logprobs(model, request, completion.tokens)
             np.testing.assert_allclose(completion.logprobs, expected, rtol=0, atol=1e-4)
+        engine.submit(request)
+        while engine.progress()[0] < 3:
+            engine.step()
+        engine.load_weights(old / "model.safetensors", 5)
+        completion = run(engine, [])[0]
+        assert completion.spans == ((4, 0, 4), (5, 4, 12))  # the fourth token was in flight
+        assert_spans_are_right([completion], [request], {4: new, 5: old})
     finally:
         engine.close()
 

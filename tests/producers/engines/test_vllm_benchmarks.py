@@ -7,12 +7,11 @@ import sys
 
 import pytest
 
+from gvm_stream.runner.gpus.assignment import MAX_HEAD_BYTES
 from gvm_stream.sizing.memory_needs import DTYPE_BYTES
 from tests.support import ROOT, forks
 
 pytestmark = pytest.mark.vllm
-
-WIDEST_HEAD_BYTES = 512
 
 
 def test_attention_fits_a_t4_for_exactly_the_heads_that_the_planner_allows(tmp_path):
@@ -23,7 +22,7 @@ def test_attention_fits_a_t4_for_exactly_the_heads_that_the_planner_allows(tmp_p
     result = json.loads(printed.splitlines()[-1])
     assert len(result["kernels"]) == 4
     for kernel in result["kernels"]:
-        allowed = kernel["head_size"] * DTYPE_BYTES[kernel["dtype"]] <= WIDEST_HEAD_BYTES
+        allowed = kernel["head_size"] * DTYPE_BYTES[kernel["dtype"]] <= MAX_HEAD_BYTES
         assert (kernel["shared_bytes"] <= result["available"]) == allowed, kernel
 
 
