@@ -3,7 +3,8 @@
 Engines get the master weights rounded stochastically, whereas autocast and FSDP cast them to the nearest number. So
 each weight for which the two differ is mirrored about the middle between its two neighbours in 16 bits while passes
 run. That inverts the bits that a cast drops, which is undone exactly, and it takes one bit a weight to remember. Only a
-weight in the very middle, about one in 100,000 in bfloat16, may still be cast to the other neighbour.
+weight in the very middle, about one in 100,000 in bfloat16, may still be cast to the other neighbour. So may a
+subnormal one in float16, whose neighbours are 6e-8 apart.
 """
 
 from __future__ import annotations

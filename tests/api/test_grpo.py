@@ -434,3 +434,25 @@ def test_a_dict_as_args_takes_the_fields_of_an_older_trl(translated):
 )
 def test_the_default_recipe_clips_only_outliers_unless_the_call_has_a_limit(translated, call, limit):
     assert translated(recipe="recommended", **call)[0].learner.max_grad_norm == limit
+
+
+@pytest.mark.parametrize(
+    ("fields", "dtype"),
+    [
+        ({"fp16": True, "bf16": False}, "float16"),
+        ({"fp16": True, "model_init_kwargs": {"dtype": "bfloat16"}}, "float16"),
+        ({"model_init_kwargs": {"dtype": torch.float16}}, "float16"),
+        ({"bf16": True, "model_init_kwargs": {"dtype": "float16"}}, "bfloat16"),
+    ],
+)
+def test_float16_is_taken_from_the_flag_or_from_how_the_model_is_loaded(translated, fields, dtype):
+    assert translated(**fields)[0].model.dtype == dtype
+
+
+def test_fp16_gives_way_for_a_model_that_overflows_and_excludes_bf16(translated, monkeypatch):
+    with pytest.raises(ConfigError, match="exclude each other"):
+        translated(fp16=True, bf16=True)
+    monkeypatch.setattr("gvm_stream.models.dtypes.OVERFLOWING", ("llama", "qwen"))
+    config, notes = translated(fp16=True, use_cpu=True)
+    assert config.model.dtype == "float32"
+    assert "overflows in float16" in notes

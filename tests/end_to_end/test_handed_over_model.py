@@ -31,6 +31,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
 FAMILIES = effort(["Qwen2"], ["Qwen2", "Phi-3", "Qwen3-MoE"])
 ROWS = [Row(f, dtype, weights=w) for f, dtype, w in product(FAMILIES, ("float32", "bfloat16"), ("full", "lora"))]
 ROWS += effort([Row("Qwen3-MoE", "bfloat16")], [])  # its files hold the experts in another form than the model
+ROWS += [Row("Qwen2", "float16", weights=weights) for weights in ("full", "lora")]
 WAYS = [
     *product(("save_model", "export", "best", "object"), ("bfloat16", "float16", "float32")),
     *((way, None) for way in ("save_model", "best", "engine", "eval", "next run")),
@@ -113,7 +114,9 @@ def test_every_way_out_keeps_the_update_or_says_that_bfloat16_would_lose_it(runs
         assert "% of the update" in said.out
         assert (run.kept(model.bfloat16()) < 0.8) == ("loading this export in bfloat16" in said.err)
     as_engine = dtype != "float16" if row.weights == "full" else dtype == row.dtype and way != "object"
-    if row.dtype == "bfloat16" and as_engine:
+    if row.dtype == "float16":
+        as_engine = row.weights == "full" and dtype != "bfloat16"
+    if row.dtype != "float32" and as_engine:
         pairs = zip(model.parameters(), run.engine.parameters(), strict=True)
         most = max((own != evaluated).float().mean() for own, evaluated in pairs)
         assert most <= (1e-3 if row.weights == "lora" else 0)

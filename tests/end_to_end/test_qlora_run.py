@@ -33,7 +33,10 @@ SETTINGS = {
 }
 
 
-@pytest.mark.parametrize(("dtype", "ranks"), [("float32", 1), pytest.param("bfloat16", 2, marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    ("dtype", "ranks"),
+    [("float32", 1), *(pytest.param(low, 2, marks=pytest.mark.long) for low in ("bfloat16", "float16"))],
+)
 def test_engine_learner_and_export_compute_the_same(dtype, ranks, tmp_path):
     def gvm(*arguments):
         with started([*map(str, arguments)], output := tmp_path / "out.txt") as process:

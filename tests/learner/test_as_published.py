@@ -1,7 +1,8 @@
-"""The learner's passes in bfloat16 have the weights that engines get."""
+"""The learner's passes in 16 bits have the weights that engines get."""
 
 from contextlib import suppress
 
+import pytest
 import torch
 from msgspec.structs import replace
 
@@ -9,18 +10,25 @@ from gvm_stream.config import LearnerSection
 from gvm_stream.learner.as_published import as_published
 from gvm_stream.learner.distributed import weights_of
 from gvm_stream.learner.trainer import Trainer
+from gvm_stream.models.rounding import DROPPED_BITS
 from tests.support.training import first_gradient, good_and_bad, make_config, make_model, train
 
 
-def test_casts_give_the_published_weights_and_the_masters_come_back_even_after_an_error(monkeypatch):
+@pytest.mark.parametrize("dtype", ["bfloat16", "float16"])
+def test_casts_give_the_published_weights_and_the_masters_come_back_even_after_an_error(monkeypatch, dtype):
+    """A weight in the very middle between two numbers, or a subnormal one, may be cast to the other."""
+    low = getattr(torch, dtype)
+    half = 1 << DROPPED_BITS[low] - 1
     monkeypatch.setattr("gvm_stream.learner.as_published.BLOCK", 50)
     model = make_model()
     for name, odd in {"scalar": torch.tensor(0.3), "zeros": torch.zeros(5), "turned": torch.randn(7, 3, 9).mT}.items():
         model.register_parameter(name, torch.nn.Parameter(odd))
-    masters, published = {name: one.clone() for name, one in weights_of(model).items()}, weights_of(model, "bfloat16")
-    assert not torch.equal(published["turned"], masters["turned"].bfloat16())
-    with suppress(torch.OutOfMemoryError), as_published(model, "bfloat16"):
-        assert all(torch.equal(one.bfloat16(), published[name]) for name, one in model.named_parameters())
+    masters, published = {name: one.clone() for name, one in weights_of(model).items()}, weights_of(model, dtype)
+    assert not torch.equal(published["turned"], masters["turned"].to(low))
+    with suppress(torch.OutOfMemoryError), as_published(model, dtype):
+        for name, one in model.named_parameters():
+            wrong = masters[name][one.to(low) != published[name]]
+            assert ((wrong.view(torch.int32) % (2 * half) == half) | (wrong.abs() < torch.finfo(low).tiny)).all()
         raise torch.OutOfMemoryError
     assert all(torch.equal(one, masters[name]) for name, one in model.named_parameters())
 

@@ -77,7 +77,9 @@ def test_weights_have_the_stated_size_and_dequantise_also_if_transposed(quantiza
 
 
 @pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
-@pytest.mark.parametrize(("stored", "dtype"), [(False, "float32"), (True, "float32"), (False, "bfloat16")])
+@pytest.mark.parametrize(
+    ("stored", "dtype"), [(False, "float32"), (True, "float32"), (False, "bfloat16"), (False, "float16")]
+)
 def test_checkpoint_best_model_and_exports_compute_what_was_trained(stored, dtype, tmp_path, caplog):
     base, run = (saved_in_4_bits if stored else save_family)("Qwen2", tmp_path / "base"), tmp_path / "run"
     config = config_of(base, dtype=dtype, quantization="" if stored else "nf4")

@@ -27,7 +27,7 @@ from tests.support.packing import pack
 from tests.support.samples import sample
 from tests.support.tiny_models import FAMILIES, VOCABULARY, save_tiny_model, tiny_model
 
-DTYPES = {"float32": torch.float32, "bfloat16": torch.bfloat16}
+DTYPES = {"float32": torch.float32, "bfloat16": torch.bfloat16, "float16": torch.float16}
 
 
 @pytest.fixture(autouse=True)

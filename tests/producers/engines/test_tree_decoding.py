@@ -68,7 +68,7 @@ def test_each_distinct_prefix_of_a_group_is_computed_once(family, tmp_path):
         np.testing.assert_allclose(completions[one.id].logprobs, expected, atol=1e-4)
 
 
-@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
+@pytest.mark.parametrize("dtype", ["float32", "bfloat16", "float16"])
 @pytest.mark.parametrize("steps_between", [1, 9])
 def test_later_rounds_compute_only_new_prefixes(steps_between, dtype, versions, monkeypatch):
     monkeypatch.setattr(draws, "MIN_LOGPROB", -99)
