@@ -343,6 +343,14 @@ class LearnerSection(msgspec.Struct, frozen=True, dict=True, kw_only=True, forbi
             "far less memory."
         ),
     ] = False
+    recompute_above_tokens: Annotated[
+        int,
+        Meta(
+            ge=0,
+            description="A pass of more tokens recomputes just enough layers to keep no more activations than a pass "
+            "of this many. gradient_checkpointing recomputes all layers of all passes. 0: no limit.",
+        ),
+    ] = 0
     attention: Annotated[
         Literal["auto", "sdpa", "eager", "flex_attention", "flash_attention_2", "flash_attention_3"],
         Meta(

@@ -70,10 +70,13 @@ def load_model(path: str, dtype: str, device: str, *, quantization: str = "") ->
     return model
 
 
-def checkpoint_layers(model: PreTrainedModel, *, offload: bool = False, compiled: bool = False) -> None:
+def checkpoint_layers(
+    model: PreTrainedModel, *, offload: bool = False, compiled: bool = False, above_tokens: int = 0
+) -> None:
     """Have backward passes compute every layer of `model` again instead of keeping its activations. With `offload`, the
     inputs of the layers wait in main memory. `compiled` layers are compiled inside the checkpoint, since the compiler
-    gives up a checkpoint that has the attention of a prefix tree in it.
+    gives up a checkpoint that has the attention of a prefix tree in it. With `above_tokens`, the last layers keep their
+    activations, up to those of a whole pass of so many tokens.
 
     transformers' own checkpointing only takes effect in training mode, and here the model stays in evaluation mode,
     without dropout. Raise ModelError if the model has no decoder layers.
@@ -83,9 +86,25 @@ def checkpoint_layers(model: PreTrainedModel, *, offload: bool = False, compiled
         raise ModelError(
             f"learner.gradient_checkpointing has no effect with {type(model).__name__}: it has no such layers"
         )
-    for layer in layers:
+    for number, layer in enumerate(layers):
         forward = torch.compile(type(layer).forward, dynamic=True) if compiled else type(layer).forward
-        layer.forward = MethodType(partial(_offloaded if offload else _checkpointed, forward), layer)
+        chosen = partial(_offloaded if offload else _checkpointed, forward)
+        if above_tokens:
+            chosen = partial(_by_length, above_tokens * len(layers) // (len(layers) - number), forward, chosen)
+        layer.forward = MethodType(chosen, layer)
+
+
+def _by_length(
+    most_tokens: int,
+    short: Callable[..., Any],
+    long: Callable[..., Any],
+    layer: torch.nn.Module,
+    *inputs: Any,  # noqa: ANN401
+    **options: Any,  # noqa: ANN401
+) -> Any:  # noqa: ANN401
+    states = inputs[0] if inputs else options["hidden_states"]
+    forward = short if states.shape[:-1].numel() <= most_tokens else long
+    return forward(layer, *inputs, **options)
 
 
 def _checkpointed(forward: Callable[..., Any], layer: torch.nn.Module, *inputs: Any, **options: Any) -> Any:  # noqa: ANN401
@@ -128,6 +147,8 @@ def set_kernels(model: PreTrainedModel, config: Config, *, gradient_checkpointin
     keep_attention_fused(model, getattr(torch, config.model.dtype), torch.device(learner.device))
     if gradient_checkpointing:
         checkpoint_layers(model, offload=learner.offload_activations, compiled=learner.compile)
+    elif learner.recompute_above_tokens:
+        checkpoint_layers(model, compiled=learner.compile, above_tokens=learner.recompute_above_tokens)
     elif learner.compile:
         compile_layers(model)
 
