@@ -2,14 +2,16 @@
 
 In the forward pass, the logits are computed for a chunk of tokens at a time and reduced to what each token needs. In
 the backward pass they are computed again, chunk by chunk, which costs one more product with the lm_head (as in cut
-cross-entropy, arXiv 2411.09009, but in plain torch). A batch of a single chunk keeps its logits instead.
+cross-entropy, arXiv 2411.09009). A batch of a single chunk keeps its logits instead. Their gradient takes their place.
 
-No other library's fused cross-entropy is used, because entropies and token weights come from the same chunks. This
-choice has not been measured on a GPU.
+Between the products, a GPU runs the kernels of `fused_logits.py`, and a CPU the operations of `plain_logits.py`.
+`benchmarks/resources/head_traffic.py` counts the bytes that both move.
 """
 
 from __future__ import annotations
 
+from importlib import import_module
+from types import ModuleType
 from typing import Any
 
 import torch
@@ -17,14 +19,21 @@ from torch import Tensor
 from torch.autograd.function import once_differentiable
 from torch.utils.checkpoint import checkpoint
 
-from gvm_stream.models import switches
-from gvm_stream.models.head import capped
+from gvm_stream.models import plain_logits, switches
+from gvm_stream.models.plain_logits import Scaling, SlopeTerms
 from gvm_stream.models.truncation import restricted
 
-CHUNK = 1 << 27
-"""Maximum number of logits at a time, which is 512 MiB of float32. Every chunk reads the weight and adds to its
-gradient once; with fewer than about a thousand tokens per chunk, that takes longer than the products. A frozen
-weight has no gradient, and gets half as many."""
+CHUNK = 1 << 28
+"""Maximum number of float32 logits at a time, which is 1 GiB, or twice as many in 16 bits. Every chunk reads the weight
+and adds to its gradient once; with fewer than some thousand tokens per chunk, that moves more bytes than the logits
+do. A frozen weight has no gradient, and gets half as many."""
+CPU_CHUNK = 1 << 26
+"""The same on a CPU, where products take far longer than reading the weight."""
+FUSED_DEVICES = ("cuda",)
+
+
+def is_fused(device: torch.device) -> bool:
+    return device.type in FUSED_DEVICES and switches.FUSED_LOGITS not in switches.turned_off
 
 
 def token_logprobs(
@@ -40,10 +49,13 @@ def token_logprobs(
     """
     device = hidden.device.type
     dtype = torch.get_autocast_dtype(device) if torch.is_autocast_enabled(device) else hidden.dtype
-    chunk = chunk or max(1, (CHUNK if weight.requires_grad else CHUNK // 2) // len(weight))
-    columns = tokens.view(len(tokens), -1)
-    compute: Any = _by_autograd if switches.CHUNKED_LOGPROBS in switches.turned_off else _TokenLogprobs.apply
-    logprobs, entropies = compute(hidden.to(dtype), weight, columns, temperature, softcap, chunk)
+    columns, scaling = tokens.view(len(tokens), -1), Scaling(temperature, softcap)
+    if switches.CHUNKED_LOGPROBS in switches.turned_off:
+        chunk = chunk or _chunk_tokens(weight, bytes_per_logit=16)
+        logprobs, entropies = by_autograd(hidden.to(dtype), weight, columns, scaling, chunk)
+    else:
+        chunk = chunk or _chunk_tokens(weight, bytes_per_logit=dtype.itemsize * (1 if weight.requires_grad else 2))
+        logprobs, entropies = _TokenLogprobs.apply(hidden.to(dtype), weight, columns, scaling, chunk)  # type: ignore[no-untyped-call]
     return logprobs.view(tokens.shape), entropies
 
 
@@ -51,9 +63,9 @@ def token_logprobs(
 def likeliest_tokens(hidden: Tensor, weight: Tensor, top_k: int, temperature: float, softcap: float = 0.0) -> Tensor:
     """Return the ids of the top-k tokens at every position, int64 [N, top_k]. See `token_logprobs` for arguments."""
     low = weight.to(hidden.dtype)
-    chunk = max(1, CHUNK // len(weight))
+    chunk, scaling = _chunk_tokens(weight, bytes_per_logit=12), Scaling(temperature, softcap)
     with torch.autocast(hidden.device.type, enabled=False):
-        parts = [_logits(part, low, temperature, softcap).topk(top_k).indices for part in torch.split(hidden, chunk)]
+        parts = [scaling.of(_logits(part, low)).topk(top_k).indices for part in torch.split(hidden, chunk)]
     return torch.cat(parts)
 
 
@@ -66,21 +78,20 @@ def token_grad_sq_norms(
     2602.07078. With `kept` (`models.truncation`), pi is normalised over these tokens."""
     grad_sq_norms = hidden.new_empty(len(tokens), dtype=torch.float32)
     low = weight.to(hidden.dtype)
-    chunk = max(1, CHUNK // len(weight))
+    chunk, scaling = _chunk_tokens(weight, bytes_per_logit=12), Scaling(temperature, softcap)
     with torch.autocast(hidden.device.type, enabled=False):
         for first in range(0, len(tokens), chunk):
             part = slice(first, first + chunk)
             own = None if kept is None else kept[part]
-            slopes = restricted(_logits(hidden[part], low, temperature, softcap), own).softmax(-1)
+            slopes = restricted(scaling.of(_logits(hidden[part], low)), own).softmax(-1)
             slopes.scatter_add_(1, tokens[part, None], slopes.new_full((len(slopes), 1), -1.0))
             grad_sq_norms[part] = torch.linalg.vecdot(slopes, slopes)
     return grad_sq_norms / temperature**2
 
 
-def _by_autograd(
-    hidden: Tensor, weight: Tensor, tokens: Tensor, temperature: float, softcap: float, chunk: int
-) -> list[Tensor]:
+def by_autograd(hidden: Tensor, weight: Tensor, tokens: Tensor, scaling: Scaling, chunk: int) -> list[Tensor]:
     """The fallback for `_TokenLogprobs`, which holds more copies of a chunk's logits."""
+    temperature, softcap = scaling
 
     def of_chunk(states: Tensor, asked: Tensor) -> tuple[Tensor, Tensor]:
         logits = (states @ weight.to(states.dtype).T).float()
@@ -99,23 +110,21 @@ class _TokenLogprobs(torch.autograd.Function):
         hidden: Tensor,
         weight: Tensor,
         tokens: Tensor,
-        temperature: float,
-        softcap: float,
+        scaling: Scaling,
         chunk: int,
     ) -> tuple[Tensor, Tensor]:
-        low = weight.to(hidden.dtype)
+        low, steps = weight.to(hidden.dtype), _steps(hidden.device)
         entropies = hidden.new_empty(len(tokens), dtype=torch.float32)
         logprobs = hidden.new_empty(tokens.shape, dtype=torch.float32)
-        scores = None
-        with torch.autocast(hidden.device.type, enabled=False):  # it would compute entropies in bfloat16
+        logits = None
+        with torch.autocast(hidden.device.type, enabled=False):  # it would compute entropies in 16 bits
             for first in range(0, len(tokens), chunk):
-                part, scores = slice(first, first + chunk), None  # frees the chunk before
-                scores = _logits(hidden[part], low, temperature, softcap).log_softmax(-1)
-                logprobs[part] = scores.gather(1, tokens[part])
-                entropies[part] = -scores.exp().mul_(scores).sum(-1)
-        kept = scores if len(tokens) <= chunk and not softcap else None
-        ctx.save_for_backward(hidden, weight, tokens, entropies, kept)
-        ctx.temperature, ctx.softcap, ctx.chunk = temperature, softcap, chunk
+                part, logits = slice(first, first + chunk), None  # frees the chunk before
+                logits = _logits(hidden[part], low)
+                logprobs[part], entropies[part] = steps.scores(logits, tokens[part], scaling)
+        ctx.save_for_backward(hidden, weight, tokens, logprobs, entropies)
+        ctx.kept = [logits] if len(tokens) <= chunk else []  # the first backward pass overwrites them
+        ctx.scaling, ctx.chunk = scaling, chunk
         ctx.set_materialize_grads(False)
         return logprobs, entropies
 
@@ -123,43 +132,84 @@ class _TokenLogprobs(torch.autograd.Function):
     @once_differentiable
     def backward(
         ctx: Any,  # noqa: ANN401
-        *gradients: Tensor | None,
-    ) -> tuple[Tensor, Tensor | None, None, None, None, None]:
-        hidden, weight, tokens, entropies, kept = ctx.saved_tensors
-        of_logprobs, of_entropies = (None if one is None else one / ctx.temperature for one in gradients)
+        of_logprobs: Tensor | None,
+        of_entropies: Tensor | None,
+    ) -> tuple[Tensor, Tensor | None, None, None, None]:
+        hidden, weight, tokens, logprobs, entropies = ctx.saved_tensors
         if of_logprobs is None:
-            of_logprobs = entropies.new_zeros(tokens.shape)
+            of_logprobs = torch.zeros_like(logprobs)
         low = weight.to(hidden.dtype)
-
-        def slopes(part: slice) -> Tensor:
-            """Gradients in the logit of token v: d log p_y = 1[v = y] - p_v, and dH = -p_v (log p_v + H) for the
-            entropy H."""
-            scores, of_cap = kept, None
-            if scores is None:
-                scores = _logits(hidden[part], low, ctx.temperature, ctx.softcap)
-                if ctx.softcap:  # the derivative of tanh is 1 - tanh^2
-                    of_cap = (scores * (ctx.temperature / ctx.softcap)).square_().neg_().add_(1)
-                scores = scores.log_softmax(-1)
-            factor = -of_logprobs[part].sum(1, keepdim=True)
-            if of_entropies is not None:
-                factor = (scores + entropies[part, None]).mul_(-of_entropies[part, None]).add_(factor)
-            slope: Tensor = (scores.exp() if scores is kept else scores.exp_()).mul_(factor)
-            slope.scatter_add_(1, tokens[part], of_logprobs[part])
-            return (slope if of_cap is None else slope.mul_(of_cap)).to(hidden.dtype)
-
         hidden_gradient, weight_gradient = torch.empty_like(hidden), None
-        for first in range(0, len(tokens), ctx.chunk):
-            slope = slopes(part := slice(first, first + ctx.chunk))
-            hidden_gradient[part] = slope @ low
-            if ctx.needs_input_grad[1] and weight_gradient is None:
-                weight_gradient = (slope.T @ hidden[part]).float()
-            elif weight_gradient is not None:
-                weight_gradient += slope.T @ hidden[part]
-            del slope
+        with torch.autocast(hidden.device.type, enabled=False):
+            for first in range(0, len(tokens), ctx.chunk):
+                part = slice(first, first + ctx.chunk)
+                slopes = ctx.kept.pop() if ctx.kept else _logits(hidden[part], low)
+                _to_slopes(
+                    slopes,
+                    tokens[part],
+                    ctx.scaling,
+                    logprobs=logprobs[part],
+                    entropies=entropies[part, None],
+                    of_logprobs=of_logprobs[part],
+                    of_entropies=None if of_entropies is None else of_entropies[part, None],
+                )
+                hidden_gradient[part] = slopes @ low
+                if weight_gradient is not None:
+                    weight_gradient += slopes.T @ hidden[part]
+                elif ctx.needs_input_grad[1]:
+                    weight_gradient = (slopes.T @ hidden[part]).float()
+                del slopes
         found = None if weight_gradient is None else weight_gradient.to(weight.dtype)
-        return hidden_gradient, found, None, None, None, None
+        return hidden_gradient, found, None, None, None
 
 
-def _logits(hidden: Tensor, weight: Tensor, temperature: float, softcap: float) -> Tensor:
-    logits = capped((hidden @ weight.T).float(), softcap)
-    return logits if temperature == 1 else logits.div_(temperature)
+def _to_slopes(
+    logits: Tensor,
+    tokens: Tensor,
+    scaling: Scaling,
+    *,
+    logprobs: Tensor,
+    entropies: Tensor,
+    of_logprobs: Tensor,
+    of_entropies: Tensor | None,
+) -> None:
+    """Overwrite logits with their gradient. In the logit of token v, that of log p_y is 1[v = y] - p_v, and that of the
+    entropy H is -p_v (log p_v + H).
+
+    The places of `tokens` are computed apart, in float32: for a likely token, 1 - p_v would lose its digits if p_v
+    were rounded to 16 bits first.
+    """
+    values = scaling.of(logits.gather(1, tokens))
+    of_logprobs = of_logprobs / scaling.temperature
+    offsets = factors = -of_logprobs.sum(1, keepdim=True)
+    tilts = None
+    if of_entropies is not None:
+        tilts = -of_entropies / scaling.temperature
+        offsets = offsets + tilts * entropies
+        factors = offsets + tilts * logprobs
+    at_tokens = logprobs.exp() * factors + _summed_by_token(of_logprobs, tokens)
+    if scaling.softcap:
+        at_tokens *= scaling.cap_slope(values)
+    terms = SlopeTerms(offsets, tilts, log_sums=values[:, :1] - logprobs[:, :1])
+    _steps(logits.device).to_slopes(logits, terms, scaling)
+    logits.scatter_(1, tokens, at_tokens.to(logits.dtype))
+
+
+def _summed_by_token(values: Tensor, tokens: Tensor) -> Tensor:
+    """Return at each place of `tokens` [N, K] the sum of the values at all places of its row with the same token."""
+    ranks = torch.searchsorted(tokens.sort().values, tokens.contiguous())
+    return torch.zeros_like(values).scatter_add_(1, ranks, values).gather(1, ranks)
+
+
+def _steps(device: torch.device) -> ModuleType:
+    """Return the module that computes with a chunk of logits. Triton is imported only where it is used."""
+    return import_module("gvm_stream.models.fused_logits") if is_fused(device) else plain_logits
+
+
+def _chunk_tokens(weight: Tensor, *, bytes_per_logit: int) -> int:
+    logits = min(CHUNK, CPU_CHUNK) if weight.is_cpu else CHUNK
+    return max(1, 4 * logits // (bytes_per_logit * len(weight)))
+
+
+def _logits(hidden: Tensor, weight: Tensor) -> Tensor:
+    return hidden @ weight.T

@@ -1,6 +1,7 @@
 """The fast paths that have no key. `learner/fast_paths.py` turns one off for its process if it fails on the device."""
 
-CHUNKED_LOGPROBS = "the fused log-probs"
+CHUNKED_LOGPROBS = "the chunked log-probs"
+FUSED_LOGITS = "the fused kernels of the lm_head"
 CPU_PRODUCTS = "the fast matrix products of the CPU"
 
 turned_off: set[str] = set()

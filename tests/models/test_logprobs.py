@@ -59,6 +59,7 @@ def test_values_and_gradients_are_those_of_a_softmax_whatever_the_chunks(
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(module, "CHUNK", per_chunk * vocabulary)
+        patch.setattr("gvm_stream.models.plain_logits.CPU_TILE", 3 * vocabulary)
         found = token_logprobs(hidden, weight, tokens, temperature)
     exact = by_softmax(hidden.double(), weight.double(), tokens, temperature)
     for values, expected in zip((*found, *gradients(*found)), (*exact, *gradients(*exact)), strict=True):
@@ -85,6 +86,21 @@ def test_no_tensor_that_is_made_or_kept_holds_more_logits_than_a_chunk(monkeypat
     with LargestTensor() as largest:  # type: ignore[no-untyped-call]
         token_logprobs(hidden, weight, torch.arange(11), 1.0)[0].sum().backward()  # type: ignore[no-untyped-call]
     assert largest.numel == weight.numel() == 200
+
+
+def test_a_second_backward_pass_gives_the_same_gradient() -> None:
+    hidden, weight = torch.randn(11, 4, requires_grad=True), torch.randn(50, 4)
+    total = token_logprobs(hidden, weight, torch.arange(11), 1.0)[0].sum()
+    first, second = (torch.autograd.grad(total, hidden, retain_graph=True)[0] for _ in range(2))
+    assert torch.equal(first, second)
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
+def test_the_gradient_of_a_nearly_certain_token_keeps_its_digits_in_16_bits(dtype: torch.dtype) -> None:
+    hidden, weight = torch.tensor([[8.0, 0.0]], dtype=dtype, requires_grad=True), torch.eye(2)
+    (1024 * token_logprobs(hidden, weight, torch.tensor([0]), 1.0)[0]).backward()  # type: ignore[no-untyped-call]
+    rest = 1024 * torch.tensor(-8.0).sigmoid()
+    torch.testing.assert_close(hidden.grad, torch.tensor([[rest, -rest]]), rtol=0.01, atol=0, check_dtype=False)
 
 
 class LargestTensor(TorchDispatchMode):  # type: ignore[no-untyped-call]

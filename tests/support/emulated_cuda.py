@@ -23,6 +23,8 @@ from torch.overrides import TorchFunctionMode
 from torch.utils import checkpoint
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from gvm_stream.models import logprobs
+
 aten, CUDA = torch.ops.aten, torch.device("cuda", 0)
 READING = {aten._local_scalar_dense, aten.nonzero, aten.equal, aten.masked_select, aten._unique2, aten.bincount}
 """Operations whose result, or its shape, the host must wait for."""
@@ -260,6 +262,7 @@ def emulated_cuda(precision="highest", **described):
             "set_rng_state": lambda *_: None,
             "is_current_stream_capturing": lambda: False,
         },
+        logprobs: {"FUSED_DEVICES": ()},
         checkpoint: {
             "_infer_device_type": lambda *_: "cpu",
             "_allowed_determinism_checks_to_fns": {"default": lambda tensor: None},
