@@ -14,7 +14,7 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
-from unittest.mock import patch
+from unittest.mock import MagicMock, patch
 
 from benchmarks.common.report import finish, machine, parser, say
 from gvm_stream.dependencies.unmatched import hide_unmatched
@@ -44,11 +44,12 @@ from gvm_stream.learner.probe_responses import MAX_PROMPTS, MAX_TOKENS  # noqa: 
 from gvm_stream.learner.ranks import Ranks  # noqa: E402
 from gvm_stream.learner.step_metrics import StepMetrics  # noqa: E402
 from gvm_stream.learner.tree_costs import TreeCosts  # noqa: E402
-from gvm_stream.models import adapters  # noqa: E402
+from gvm_stream.models import adapters, fused_logits, logprobs  # noqa: E402
 from gvm_stream.models.loading import load_skeleton  # noqa: E402
 from gvm_stream.models.quantized_layers import compute_in, is_quantized, quantizable_layers  # noqa: E402
 from gvm_stream.models.tree_attention import BLOCK  # noqa: E402
 from gvm_stream.sample import Sample  # noqa: E402
+from gvm_stream.sizing import memory_needs  # noqa: E402
 from gvm_stream.sizing.memory_needs import learner_memory, measures_in_float32, shape_of  # noqa: E402
 from gvm_stream.weights.canary import LENGTH, canary_logprobs  # noqa: E402
 from gvm_stream.wire.messages import Canary  # noqa: E402
@@ -72,6 +73,11 @@ CASES = {
     "0.5b": Case("0.5b", 1, ["learner.micro_batch_tokens=8192"]),
     "0.5b, float32, no checkpointing": Case(
         "0.5b", 1, ["model.dtype=float32", "learner.gradient_checkpointing=false", "learner.micro_batch_tokens=4096"]
+    ),
+    "0.5b, float32, some layers recomputed": Case(
+        "0.5b",
+        1,
+        ["model.dtype=float32", "learner.gradient_checkpointing=false", "learner.recompute_above_tokens=12000"],
     ),
     "1.5b, no checkpointing": Case("1.5b", 1, ["learner.gradient_checkpointing=false"]),
     "1.5b, KL, average": Case("1.5b", 1, ["learner.kl_coefficient=0.01", "learner.average=0.98"]),
@@ -184,6 +190,10 @@ def faked(ranks: int) -> Iterator[None]:
         for target, name, value in (
             (model, "load_model", fake_model),
             (adapters, "MERGE_BLOCK", 1 << 40),  # a GPU merges whole tensors
+            (logprobs, "CPU_CHUNK", logprobs.CHUNK),
+            (logprobs, "FUSED_DEVICES", ("cpu",)),
+            (fused_logits, "scores_kernel", MagicMock(**{"__getitem__.return_value": lambda *_, **__: None})),
+            (fused_logits, "slopes_kernel", MagicMock(**{"__getitem__.return_value": lambda *_, **__: None})),
             (adamw_8bit, "create_dynamic_map", lambda signed: torch.empty(256)),
             (torch.nn.Module, "to", converted),
             (torch.nn.Module, "float", lambda module: converted(module, torch.float32)),
@@ -266,7 +276,8 @@ def compare(case: Case, layers: int = 0) -> dict[str, dict[str, float]]:
             tie_word_embeddings=case.size != "7b",
         ).save_pretrained(folder)
         config = load_config(EXAMPLE, [f"model.path={folder}", "learner.device=cpu", *case.overrides])
-        estimate = learner_memory(config, shape_of(folder), case.ranks)
+        with patch.object(memory_needs, "CPU_LOGITS_BYTES", memory_needs.LOGITS_BYTES):
+            estimate = learner_memory(config, shape_of(folder), case.ranks)
         estimated = {"training": estimate.training, "publishing": estimate.publishing}
         found = tracked(config, case.ranks, tree=case.tree)
     return {phase: {"tracked": found[phase] / 2**30, "estimated": estimated[phase] / 2**30} for phase in found}

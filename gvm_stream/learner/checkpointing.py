@@ -30,6 +30,8 @@ log = logging.getLogger(__name__)
 NO_ROOM = (
     "the disk has no room for a checkpoint every learner.checkpoint_s = {:g} s, so a crash may cost more than that"
 )
+CPU_COPY_BYTES = 1 << 29
+"""Largest copies of a learner on a CPU. They would add to its peak, and writing takes far less time than a batch."""
 
 
 class Checkpointing:
@@ -51,7 +53,7 @@ class Checkpointing:
         root, sizes = Path(config.run.dir), [(one.numel(), one.requires_grad) for one in model.parameters()]
         self._counts = sum(n for n, _ in sizes), sum(n for n, trained in sizes if trained)
         self._copy_bytes = copy_bytes(config, *self._counts)
-        self.copies = True
+        self.copies = config.learner.device != "cpu" or self._copy_bytes <= CPU_COPY_BYTES
         """True if weights and checkpoints are written from copies in main memory, while training continues."""
         self.step = checkpoints[0].step if checkpoints else 0
         """Number of batches in the newest checkpoint."""

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from gvm_stream.config import Config
 from gvm_stream.errors import ConfigError, ModelError
+from gvm_stream.learner.head_probe import head_difference
 from gvm_stream.learner.out_of_memory import OUT_OF_MEMORY
 from gvm_stream.learner.probe import Probe
 from gvm_stream.learner.ranks import Ranks
@@ -31,6 +32,7 @@ log = logging.getLogger(__name__)
 PLAIN = {
     "learner.attention": "eager",
     "learner.gradient_checkpointing": False,
+    "learner.recompute_above_tokens": 0,
     "learner.offload_activations": False,
     "learner.prefix_trees": False,
     "learner.compile": False,
@@ -38,7 +40,7 @@ PLAIN = {
 """Keys of fast paths, with the values that turn them off. Of two that fail only together, the later is turned off."""
 KERNEL = "the kernel of learner.attention"
 """A kernel that the user has named. The model's default is tried in its place, before eager attention."""
-SWITCHES = (switches.CHUNKED_LOGPROBS, switches.CPU_PRODUCTS)
+SWITCHES = (switches.CHUNKED_LOGPROBS, switches.FUSED_LOGITS, switches.CPU_PRODUCTS)
 PATHS = (*SWITCHES, *list(PLAIN)[:1], KERNEL, *list(PLAIN)[1:])
 
 
@@ -55,9 +57,9 @@ def check_fast_paths(config: Config, ranks: Ranks) -> FastPathCheck:
     warnings: list[str] = []
     planned = config
     for source in dict.fromkeys([config.model.source, *load_methods(config, "shared").models().values()]):
-        before = set(switches.turned_off)
+        before, probe = set(switches.turned_off), cache(partial(Probe, source, config))
         try:
-            failed, unchecked = _search(partial(_trial, cache(partial(Probe, source, config)), config, ranks, before))
+            failed, unchecked = _search(partial(_trial, source, probe, config, ranks, before))
         finally:
             switches.turned_off = before
         config = _without(config, {*before, *failed})
@@ -110,12 +112,17 @@ def _search(trial: Callable[[Collection[str]], str]) -> tuple[dict[str, str], st
     return failed, ""
 
 
-def _trial(probe: Callable[[], Probe], config: Config, ranks: Ranks, before: set[str], off: Collection[str]) -> str:
+def _trial(
+    source: str, probe: Callable[[], Probe], config: Config, ranks: Ranks, before: set[str], off: Collection[str]
+) -> str:
     """Return the first problem that a rank has without the paths `before` and `off`, or an empty string."""
     try:
         made, problem = probe(), ""
         with suppress(ConfigError):
-            problem = made.difference(_without(config, {*before, *off}))
+            tried = _without(config, {*before, *off})
+            if tried.learner.recompute_above_tokens:  # or the probe's short passes would recompute nothing
+                tried = replace(tried, learner=replace(tried.learner, recompute_above_tokens=1))
+            problem = made.difference(tried) or head_difference(source, tried)
     except Exception as error:  # kernels and compilers have no common error class
         problem = f"{type(error).__name__}: {first_line(error)[:200]}"
     if problem and ranks.size > 1:

@@ -23,10 +23,8 @@ MOMENT_BLOCK, MIN_8BIT_ROW = 256, 128
 REFERENCE_BYTES = 4
 """Bytes per parameter of a frozen model: the reference model, which is kept if learner.kl_coefficient is above 0, and
 those of methods."""
-LOGITS = 1 << 27
-"""Number of logits that the learner computes at a time (`models.logprobs.CHUNK`), or half with a frozen lm_head."""
-LOGITS_BYTES = 8
-"""Bytes per logit: its log-prob, and its probability or gradient, in float32."""
+LOGITS_BYTES, CPU_LOGITS_BYTES = 1 << 30, 1 << 28
+"""Size of the logits that the learner computes at a time (`models.logprobs.CHUNK`), or half with a frozen lm_head."""
 CONTEXT_BYTES = 1 << 30
 """Memory that CUDA, its libraries and the gaps of the allocator take in every process."""
 ENGINE_BYTES = 4 << 30
@@ -226,8 +224,11 @@ def learner_memory(config: Config, shape: Shape, ranks: int = 1, *, reduce_once:
     per_layer += converted * 6 * shape.hidden
     of_scores, of_their_gradients = _attention_bytes(config, shape)
     per_layer += of_scores
-    inputs = 0 if learner.offload_activations else shape.layers * states * shape.hidden
-    kept = tokens * (inputs if learner.gradient_checkpointing else shape.layers * per_layer)
+    inputs = 0 if learner.offload_activations else states * shape.hidden
+    recomputed = _recomputed_layers(config, shape, tokens)
+    kept = tokens * (inputs * recomputed + per_layer * (shape.layers - recomputed))
+    if recomputed and not learner.gradient_checkpointing:  # a shorter pass may keep more
+        kept = max(kept, learner.recompute_above_tokens * shape.layers * per_layer)
     if learner.train_vision_encoder:  # an image is encoded once in a pass
         of_images = min(tokens, config.allocation.prompts_per_step * config.data.max_prompt_tokens)
         kept += encoding_bytes(config, shape, of_images, trained=True)
@@ -236,16 +237,16 @@ def learner_memory(config: Config, shape: Shape, ranks: int = 1, *, reduce_once:
     elif cast and not learner.gradient_checkpointing:
         state += 2 * layer * shape.layers
 
-    logits = LOGITS_BYTES * min(LOGITS // (1 + lora), tokens * shape.vocabulary)
+    chunk = (CPU_LOGITS_BYTES if learner.device == "cpu" else LOGITS_BYTES) // (1 + lora)
+    logits = min(chunk, size * tokens * shape.vocabulary)
     of_head = 0 if lora else (4 + size + 2 * cast) * head
     at_head = LearnerMemory(state + of_head, kept + tokens * shape.hidden * (4 + 2 * states + 2 * size), logits)
     of_layer = layer * (2 * size + (0 if lora else size + 8) if sharded else 2 * cast)
     waiting = 0 if lora else size * head if sharded else 4 * head * shape.tied
     gradients = 2 * size * shape.intermediate + (states + size) * shape.hidden
     gradients = max(gradients, of_their_gradients)
-    working = (
-        per_layer * learner.gradient_checkpointing + gradients + converted * (2 * shape.intermediate + 4 * shape.hidden)
-    )
+    again = per_layer if recomputed == shape.layers else 0  # or it takes the room of a layer that was kept
+    working = again + gradients + converted * (2 * shape.intermediate + 4 * shape.hidden)
     in_layer = LearnerMemory(state + of_layer + waiting + unpacked, kept + tokens * working, 0)
     of_encoder = 2 * cast * encoder.parameters if encoder else 0
     in_encoder = LearnerMemory(state + of_encoder, encoding_bytes(config, shape, config.data.max_prompt_tokens), 0)
@@ -263,6 +264,14 @@ def learner_memory(config: Config, shape: Shape, ranks: int = 1, *, reduce_once:
         publishing = resting + share * 2 * shape.parameters * (size == 2) + gathered
     sender = (CONTEXT_BYTES + NCCL_BYTES + 2 * size * head) * bool(config.stream.nccl_address)
     return max(at_head, in_layer, at_end, in_encoder, measuring, key=sum)._replace(publishing=publishing, sender=sender)
+
+
+def _recomputed_layers(config: Config, shape: Shape, tokens: int) -> int:
+    """Return the number of layers that a pass of so many tokens computes again."""
+    if config.learner.gradient_checkpointing:
+        return shape.layers
+    limit = config.learner.recompute_above_tokens or tokens
+    return max(0, shape.layers - shape.layers * limit // tokens)
 
 
 def measures_in_float32(config: Config) -> bool:

@@ -27,7 +27,7 @@ ENDING = Path("allocator", "ending.json")
 OF_MACHINE = (
     *("device", "threads", "ranks", "reduce_gradients", "micro_batch_tokens", "gradient_checkpointing", "attention"),
     *("prefix_trees", "compile", "offload_activations", "offload_state", "checkpoint_every", "keep_checkpoints"),
-    *("checkpoint_s", "weights_dir", "keep_every"),
+    *("checkpoint_s", "weights_dir", "keep_every", "recompute_above_tokens"),
 )
 """Keys of [learner] that fit it to its machine, and make no other experiment."""
 

@@ -211,3 +211,8 @@ def test_commands_warn_and_continue_if_trees_fail_on_the_last_rank(command, rank
     with started([command, str(CONFIG), *given], output := tmp_path / "out.txt") as process:
         assert process.wait(TIMEOUT_S) == 0
         assert "turned off learner.prefix_trees" in " ".join(output.read_text().split())
+
+
+def test_faulty_recomputing_is_found_although_the_passes_of_the_check_are_below_its_limit(folder, monkeypatch):
+    wrap(monkeypatch, loading, "checkpoint", scaled_output)
+    assert changes(config_of(folder, recompute_above_tokens=100_000)) == {"recompute_above_tokens": 0}

@@ -48,6 +48,7 @@ from gvm_stream.runner.setup.answers import (
 )
 from gvm_stream.runner.setup.code import are_tests, decide_limits
 from gvm_stream.runner.setup.columns import ROWS, decide_columns, note_unused_columns
+from gvm_stream.runner.setup.cpu_settings import fit_to_cpu
 from gvm_stream.runner.setup.dataset import decide_source
 from gvm_stream.runner.setup.draft import Draft
 from gvm_stream.runner.setup.evaluation import decide_evaluation
@@ -145,6 +146,8 @@ def decide(model: str, data: str, overrides: AnyOverrides = (), *, out: Path = P
     survey = decide_tasks(draft, survey)
     cards = visible_gpus() if gpus else ()
     decide_training(draft, survey.checksums, tiny=size < TINY, gpu=gpus > 0, cards=cards, rows=survey.rows)
+    if not gpus:
+        fit_to_cpu(draft, shape_of(source))
     if size >= TINY:  # a tiny model is merged in no time
         decide_updates(draft, shape_of(source), cards)
     batch_s = decide_pace(draft, shape_of(source), cards, SharedMemory.here(), survey.prompts) if cards else 0.0

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Sequence
 
+from gvm_stream.config import Config
 from gvm_stream.gpu_info import Gpu
 from gvm_stream.runner.setup.batch_and_lag import decide_pipeline
 from gvm_stream.runner.setup.draft import Draft
@@ -41,12 +42,16 @@ def decide_training(
             f"A batch takes each row at most once, so it has only {train} x {group:g} rollouts. For more, repeat the "
             'rows with data.duplicates = "keep", or raise allocation.rollouts_per_prompt.'
         )
-    prompt = config.data.max_prompt_tokens
-    shared = prompt + min(prompt, math.ceil(group) * config.sampling.max_tokens)  # several responses to a long prompt
-    tokens = max(16384 if gpu else 2048, shared)
+    tokens = max(16384 if gpu else 2048, sharing_tokens(config))
     draft.decide("learner.micro_batch_tokens", tokens, "halved if the learner runs out of memory")
     if cards:
         decide_pipeline(draft, cards, train)
         fit_to_gpus(draft, cards)
     if draft.config().learner.lr == "auto":
         draft.decide("learner.lr", "auto", "the learner measures it, from how far its first updates move the policy")
+
+
+def sharing_tokens(config: Config) -> int:
+    """Return the size of a pass in which several responses share the longest prompt."""
+    prompt, group = config.data.max_prompt_tokens, math.ceil(config.allocation.rollouts_per_prompt)
+    return prompt + min(prompt, group * config.sampling.max_tokens)
