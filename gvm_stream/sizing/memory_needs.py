@@ -89,6 +89,8 @@ class Shape(NamedTuple):
     """Number of parameters in the linear layers that QLoRA keeps in 4 bits."""
     quantization: str = ""
     """The 4-bit format in which the checkpoint has them, if any."""
+    head_size: int = 0
+    """Size of the largest attention head; 0 if it is not known."""
 
 
 class LearnerMemory(NamedTuple):
@@ -139,6 +141,7 @@ def shape_of(path: str, key: str = "model.path") -> Shape:
         encoder=_encoder_shape(model) if model.config.model_type in MODEL_TYPES else None,
         quantizable=sum(layer.get_parameter("weight").numel() for layer in quantizable_layers(model)),
         quantization=stored_quantization(path, key),
+        head_size=max(head, getattr(text, "global_head_dim", None) or 0),
     )
 
 
