@@ -190,11 +190,11 @@ class Calls(TorchFunctionMode):
         return Transfer.apply(tensor.to(dtype or tensor.dtype), self._device)
 
     def _fused(self, query, key, value, attn_mask=None, **_):
-        """Only flash attention has grouped queries, in 16 bits and without a mask. bfloat16 needs capability 8."""
-        low = value.dtype == torch.bfloat16 or torch.is_autocast_enabled("cpu")
-        if low and self._device.capability < (8, 0):
-            return False
-        return query.shape[1] == key.shape[1] or (low and attn_mask is None)
+        """Only flash attention has grouped queries, in 16 bits and without a mask. It and bfloat16 need Ampere."""
+        dtype = torch.get_autocast_dtype("cpu") if torch.is_autocast_enabled("cpu") else value.dtype
+        if self._device.capability < (8, 0):
+            return dtype != torch.bfloat16 and query.shape[1] == key.shape[1]
+        return query.shape[1] == key.shape[1] or (dtype != torch.float32 and attn_mask is None)
 
 
 class Operations(TorchDispatchMode):
