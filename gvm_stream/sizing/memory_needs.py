@@ -123,6 +123,8 @@ def shape_of(path: str, key: str = "model.path") -> Shape:
 
     model = load_skeleton(path, key)
     text = model.config.get_text_config(decoder=True)
+    if getattr(text, "is_heterogeneous", False):  # Gemma 4 has larger heads in some layers
+        text = max(text.per_layer_config, key=lambda layer: getattr(layer, "head_dim", None) or 0)
     hidden, heads = text.hidden_size, text.num_attention_heads
     head = getattr(text, "head_dim", None) or hidden // heads
     experts = getattr(text, "num_experts_per_tok", None) or 1
@@ -141,7 +143,7 @@ def shape_of(path: str, key: str = "model.path") -> Shape:
         encoder=_encoder_shape(model) if model.config.model_type in MODEL_TYPES else None,
         quantizable=sum(layer.get_parameter("weight").numel() for layer in quantizable_layers(model)),
         quantization=stored_quantization(path, key),
-        head_size=max(head, getattr(text, "global_head_dim", None) or 0),
+        head_size=head,
     )
 
 

@@ -89,3 +89,10 @@ def test_the_shape_of_a_model_that_sees_has_its_encoder(family, layers, tmp_path
     shape = shape_of(str(save_family(family, tmp_path)))
     assert shape.encoder[1:5] == (layers, 64, 64, 4)
     assert 0 < shape.encoder.parameters < shape.parameters
+
+
+def test_the_shape_of_a_model_with_two_sizes_of_heads_has_the_larger(tmp_path):
+    transformers = pytest.importorskip("transformers.models.gemma4")
+    sizes = {"hidden_size": 16, "vocab_size": 32, "vocab_size_per_layer_input": 32, "num_hidden_layers": 2}
+    transformers.Gemma4TextConfig(**sizes, head_dim=8, global_head_dim=24).save_pretrained(tmp_path)
+    assert shape_of(str(tmp_path)).head_size == 24
