@@ -41,7 +41,7 @@ log = logging.getLogger(__name__)
 
 VLLM_ARGUMENTS = {
     *("model", "dtype", "seed", "max_num_seqs", "max_model_len", "scheduling_policy", "generation_config"),
-    *("logprobs_mode", "enable_prefix_caching", "skip_tokenizer_init", "async_scheduling", "weight_transfer_config"),
+    *("logprobs_mode", "enable_prefix_caching", "skip_tokenizer_init", "weight_transfer_config"),
 }
 """Arguments of vLLM that gvm-stream sets itself."""
 TEMPLATE_ARGUMENTS = {

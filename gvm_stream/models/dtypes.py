@@ -5,10 +5,9 @@ from __future__ import annotations
 from gvm_stream.models.files import text_settings
 
 DTYPES = ("bfloat16", "float16", "float32")
-OVERFLOWING = ("gemma2", "gemma3", "gemma4", "glm4", "gpt_oss", "qwen3_5", "qwen3_moe", "qwen3_next")
+OVERFLOWING = ("gemma2", "gemma3", "gemma4", "glm4", "gpt_oss", "qwen3_5", "qwen3_moe")
 """Beginnings of the model types whose activations or gradients leave the range of float16. They are those that vLLM
-0.32 refuses in it (`vllm/config/model.py`), those that Unsloth keeps out of it (`FORCE_FLOAT32`), and Qwen3-Next, which
-has the linear attention of Qwen3.5."""
+0.32 refuses in it (`vllm/config/model.py`), and those that Unsloth keeps out of it (`FORCE_FLOAT32`)."""
 
 
 def has_16_bits(dtype: str) -> bool:
@@ -24,5 +23,7 @@ def overflow_advice(dtype: str) -> str:
 
 
 def runs_in_float16(source: str) -> bool:
-    """Return False if a model is known to overflow in float16. This reads config.json."""
-    return not str(text_settings(source).get("model_type")).startswith(OVERFLOWING)
+    """Return False if a model is known to overflow in float16, or has the linear attention with which Qwen3.5 does.
+    This reads config.json."""
+    settings = text_settings(source)
+    return not str(settings.get("model_type")).startswith(OVERFLOWING) and "linear_key_head_dim" not in settings

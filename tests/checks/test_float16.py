@@ -28,6 +28,7 @@ def config_with(folder, settings, overrides):
         ([7.5], QWEN, "float16"),
         ([8.6, 7.5], QWEN, "float16"),
         ([7.5], GEMMA, "float32"),
+        ([7.5], {"model_type": "qwen3_next", "linear_key_head_dim": 128}, "float32"),
         ([6.1], QWEN, "float32"),
         ([8.0], GEMMA, "bfloat16"),
     ],

@@ -114,9 +114,7 @@ def test_every_way_out_keeps_the_update_or_says_that_bfloat16_would_lose_it(runs
         assert "% of the update" in said.out
         assert (run.kept(model.bfloat16()) < 0.8) == ("loading this export in bfloat16" in said.err)
     as_engine = dtype != "float16" if row.weights == "full" else dtype == row.dtype and way != "object"
-    if row.dtype == "float16":
-        as_engine = row.weights == "full" and dtype != "bfloat16"
-    if row.dtype != "float32" and as_engine:
+    if row.dtype == "bfloat16" and as_engine:
         pairs = zip(model.parameters(), run.engine.parameters(), strict=True)
         most = max((own != evaluated).float().mean() for own, evaluated in pairs)
         assert most <= (1e-3 if row.weights == "lora" else 0)

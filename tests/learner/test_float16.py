@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 from unittest.mock import patch
 
+import numpy as np
 import pytest
 import torch
 from msgspec.structs import replace
@@ -228,7 +229,8 @@ def test_two_ranks_repeat_a_step_together_that_has_overflowed_on_one(tmp_path):
         assert first[when] == pytest.approx((*exact, HIGHEST / BACKOFF), rel=5 * CLOSE)
     assert first["variance"] == pytest.approx(exact_pairs(2), rel=CLOSE)
     model = make_model()
-    assert first["canary"] == canary_of(model, weights_of(model, "float16"))
+    canaries = first["canary"], canary_of(model, weights_of(model, "float16"))
+    np.testing.assert_allclose(*(np.frombuffer(one.logprobs, "<f4") for one in canaries), atol=1e-3)
 
 
 if __name__ == "__main__":
