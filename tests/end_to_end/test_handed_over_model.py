@@ -31,6 +31,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
 FAMILIES = effort(["Qwen2"], ["Qwen2", "Phi-3", "Qwen3-MoE"])
 ROWS = [Row(f, dtype, weights=w) for f, dtype, w in product(FAMILIES, ("float32", "bfloat16"), ("full", "lora"))]
 ROWS += effort([Row("Qwen3-MoE", "bfloat16")], [])  # its files hold the experts in another form than the model
+ROWS += [Row("Qwen2", "float16", weights=weights) for weights in ("full", "lora")]
 WAYS = [
     *product(("save_model", "export", "best", "object"), ("bfloat16", "float16", "float32")),
     *((way, None) for way in ("save_model", "best", "engine", "eval", "next run")),
