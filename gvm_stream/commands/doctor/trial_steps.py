@@ -32,6 +32,7 @@ from gvm_stream.dependencies.unmatched import hide_unmatched
 from gvm_stream.errors import GvmStreamError, ModelError
 from gvm_stream.images.ids import PROBE
 from gvm_stream.images.store import IMAGES, ImageStore
+from gvm_stream.models.dtypes import overflow_advice
 from gvm_stream.models.files import base_of, is_adapter
 from gvm_stream.processes.attempts import report_failure
 from gvm_stream.processes.event_loop import run_process
@@ -44,10 +45,21 @@ from gvm_stream.verify.verdict import VerdictScored
 from gvm_stream.wire.images import run_images
 
 PROMPT_TOKENS, TOKENS = 8, 8
+MAX_LENGTH = 64
+"""Length of the sequences that the engine has room for, enough for the self-test. Those of the run may need far more
+cache than the trial has."""
 RESPONSES = 8
 """Number of responses, of which the longest is taken. One that ends at once would not read the engine's cache."""
 FRUGAL_VLLM = {"kv_cache_memory_bytes": 1 << 28, "gpu_memory_utilization": 0.2}
 """Arguments with which vLLM leaves room for the learner. On a GPU it compiles and records CUDA graphs, as in a run."""
+SIZES_OF_THE_RUN = (
+    "max_num_batched_tokens",
+    "max_num_scheduled_tokens",
+    "max_num_active_seqs",
+    "long_prefill_token_threshold",
+    "num_gpu_blocks_override",
+)
+"""Arguments of vLLM that go with the slots, lengths and memory of the run, and that the trial leaves out."""
 
 
 class TrialRollout(msgspec.Struct, frozen=True):
@@ -72,7 +84,7 @@ def produce(config: Config, small: str) -> TrialRollout:
     with suppress(GvmStreamError):  # other checks say why
         first = None if config.environment.id else first_prompt(config, None, ImageStore(Path(config.run.dir) / IMAGES))
     config = _minimal_engine_config(_with_model(config, small))
-    make, decode = prepare_engine(config, "doctor")
+    make, decode = prepare_engine(config, "doctor", max_length=min(config.max_length, MAX_LENGTH))
     prompt = np.arange(10, 10 + min(PROMPT_TOKENS, config.max_length - 1), dtype=np.int32)
     tokens = min(TOKENS, config.max_length - len(prompt))
     if images := run_images(config):  # engines have room for it, because of the canary
@@ -148,7 +160,7 @@ def learn(config: Config, small: str) -> TrialResult:
     from gvm_stream.learner.ranks import Ranks
     from gvm_stream.models.forward import response_logprobs
     from gvm_stream.models.packing import micro_batch
-    from gvm_stream.models.precision import fast_products
+    from gvm_stream.models.precision import autocast, fast_products
 
     import_module("gvm_stream.learner.main")  # all that a learner imports
     torch.set_num_threads(config.learner.threads)
@@ -162,12 +174,12 @@ def learn(config: Config, small: str) -> TrialResult:
     prompt, tokens = (np.fmod(np.array(ids, np.int32), size) for ids in (rollout.prompt, rollout.tokens))
     batch = micro_batch([Sample.of(prompt, tokens, np.array(rollout.logprobs, np.float32))], device)
     with fast_products(device, dtype):
-        with torch.autocast(device.type, torch.bfloat16, enabled=dtype == "bfloat16"):
+        with autocast(device, dtype):
             logprobs = response_logprobs(model, batch, 1.0)
         torch.autograd.backward(logprobs.sum())
     norm = float(torch.nn.utils.get_total_norm([one.grad for one in model.parameters() if one.grad is not None]))
     if not 0 < norm < math.inf:
-        raise ModelError(f"the gradient has the norm {norm}")
+        raise ModelError(f"the gradient has the norm {norm}{overflow_advice(dtype)}")
     mismatch = 0.0 if served else float((logprobs.detach() - batch.logprobs).abs().mean())
     only_rounding = learner.max_logprob_mismatch < mismatch <= on_policy_limit(config, model, mismatch)
     return TrialResult(len(tokens), rollout.verdict, rollout.scored, norm, mismatch, tuple(warnings), only_rounding)
@@ -189,10 +201,9 @@ def _minimal_engine_config(config: Config) -> Config:
     """Return the configuration of an engine for a few short requests, which gets no weights from anywhere."""
     producer = replace(config.producer, slots=RESPONSES)
     if producer.engine == "vllm":
-        length = {"max_prompt_tokens": min(config.data.max_prompt_tokens, 32)}
-        config = replace(config, data=replace(config.data, **length))
+        options = {name: value for name, value in producer.engine_options.items() if name not in SIZES_OF_THE_RUN}
         weights = "file" if producer.weights == "nccl" else producer.weights
-        producer = replace(producer, weights=weights, engine_options=producer.engine_options | FRUGAL_VLLM)
+        producer = replace(producer, weights=weights, engine_options=options | FRUGAL_VLLM)
     return replace(config, producer=producer)
 
 

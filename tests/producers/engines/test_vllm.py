@@ -20,6 +20,7 @@ from gvm_stream.producers.engines.base import Completion, Engine, Int32, Request
 from gvm_stream.weights.causal_lm import expected_shapes
 from gvm_stream.weights.files import checksum
 from tests.support import ROOT, forks
+from tests.support.asynchronous_vllm import scheduling_as_on_a_gpu
 from tests.support.stream_processes import free_address
 from tests.support.tiny_models import (
     cache_argument,
@@ -56,7 +57,9 @@ def perturbed(folder: Path, model: Path, version: int) -> Path:
     return path
 
 
-def assert_spans_are_right(completions: Iterable[Completion], requests: list[Request], weights: list[Path]) -> None:
+def assert_spans_are_right(
+    completions: Iterable[Completion], requests: list[Request], weights: list[Path] | dict[int, Path]
+) -> None:
     """Every token's log-prob is that of the weights its span names."""
     for completion in completions:
         request = requests[completion.id]
@@ -411,7 +414,8 @@ def load_on_two_workers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None
     old, new = (save_tiny_model(tmp_path / str(seed), "two-heads", seed) for seed in (0, 1))
     broken = tmp_path / "broken.safetensors"
     broken.write_bytes(b"no tensors")
-    engine = start(old, slots=4, max_length=64, tensor_parallel_size=2)
+    with scheduling_as_on_a_gpu():
+        engine = start(old, slots=4, max_length=64, tensor_parallel_size=2)
     try:
         engine.load_weights(old / "model.safetensors", 1)
         for version in (2, 3):  # the second shows that no worker is left in the first
@@ -429,6 +433,13 @@ def load_on_two_workers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None
             assert completion.spans == ((version, 0, 12),)
             expected = full_forward_logprobs(model, request, completion.tokens)
             np.testing.assert_allclose(completion.logprobs, expected, rtol=0, atol=1e-4)
+        engine.submit(request)
+        while engine.progress()[0] < 3:
+            engine.step()
+        engine.load_weights(old / "model.safetensors", 5)
+        completion = run(engine, [])[0]
+        assert completion.spans == ((4, 0, 4), (5, 4, 12))  # the fourth token was in flight
+        assert_spans_are_right([completion], [request], {4: new, 5: old})
     finally:
         engine.close()
 
@@ -468,42 +479,22 @@ def test_shapes_of_a_checkpoint_are_known_without_its_weights(model: Path) -> No
     assert all(len(same) == 1 for same in shapes.tied)
 
 
-def test_with_the_asynchronous_scheduler_of_gpus_every_token_has_its_version_and_updates_are_quiet(
-    tmp_path, monkeypatch, caplog
-):
-    from tests.support.shared_vllm import start
+def test_an_update_does_not_warn_of_the_modules_that_stay(model: Path, monkeypatch, caplog) -> None:
+    from tests.support.shared_vllm import shared_engine
 
-    # isort: split
-    from vllm.platforms.cpu import CpuPlatform
-    from vllm.v1.core.sched.async_scheduler import AsyncScheduler
-
-    def as_on_a_gpu(config, check=CpuPlatform.check_and_update_config):
-        check(config)
-        config.scheduler_config.async_scheduling = True
-
-    monkeypatch.setattr(CpuPlatform, "check_and_update_config", staticmethod(as_on_a_gpu))
-    # vLLM replaces this once a process, which the tests of NCCL undo with their own replacement.
-    monkeypatch.setattr("torch.cuda.current_stream", lambda *_: None)
+    engine = shared_engine(model, slots=4, max_length=64)
     reloading = logging.getLogger("vllm.model_executor.model_loader.reload.layerwise")
     monkeypatch.setattr(reloading, "handlers", [caplog.handler])
     caplog.set_level(logging.WARNING, reloading.name)
-    models = [save_tiny_model(tmp_path / str(seed), "one-head", seed) for seed in range(3)]
-    models.append(models[-1])  # no module changes
-    engine, requests, done = start(models[0], slots=4, max_length=64), requests_for(random_prompts(8)), {}
-    assert isinstance(engine._scheduler, AsyncScheduler)
-    for request in requests:
-        engine.submit(request)
-    for version, model in enumerate(models):
-        engine.load_weights(model / "model.safetensors", version)
-        done |= {completion.id: completion for _ in range(5) for completion in engine.step()}
-    done |= run(engine, [])
-    assert max(len(completion.spans) for completion in done.values()) > 2
-    for request in requests:
-        assert len(done[request.id].tokens) == request.max_tokens
-        for version, first, end in done[request.id].spans:
-            expected = full_forward_logprobs(models[version], request, done[request.id].tokens)
-            assert done[request.id].logprobs[first:end] == pytest.approx(expected[first:end], abs=1e-3)
+    engine.load_weights(model / "model.safetensors", 1)
     assert "Failed to load weights" not in caplog.text
+
+
+def test_a_step_gets_no_more_tokens_than_all_requests_can_have(model: Path) -> None:
+    from tests.support.shared_vllm import start
+
+    engine = start(model, slots=2, max_length=100, max_num_batched_tokens=2048)
+    assert engine._scheduler.scheduler_config.max_num_batched_tokens == 300  # the canary has a slot too
     engine.close()
 
 
