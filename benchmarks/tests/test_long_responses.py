@@ -16,7 +16,7 @@ from tests.support.described_cards import QWEN, drafted, machine
 
 @pytest.mark.parametrize(("cache", "preemptions", "seconds"), [(100, 0, 2 * 5 + 20), (40, 1, 2 * 5 + 30 + 10)])
 def test_a_full_cache_preempts_a_response_and_computes_it_again(cache, preemptions, seconds):
-    engine = TimedEngine(Hardware(1, 0, 0, 0.5, 0, 0, 0, cache, 0, 0, prompt=10), 8, "keep")
+    engine = TimedEngine(Hardware(1, 0, 0, 0.5, 0, 0, 0, 0, 0, cache, 0, 0, prompt=10), 8, "keep")
     engine.waiting += [Response(name, 20, success=True) for name in "ab"]
     assert len(engine.run(1000)) == 2
     assert (engine.load().preemptions, engine.busy_s) == (preemptions, seconds)

@@ -21,6 +21,8 @@ class Hardware(msgspec.Struct, frozen=True):
     cached_token: float
     prefilled_token: float
     attention: float
+    host_step: float
+    host_token: float
     trained_token: float
     trained_attention: float
     cache: float
@@ -46,7 +48,8 @@ class Hardware(msgspec.Struct, frozen=True):
         read = float(tokens @ (self.prompt + tokens / 2))
         steps = max(read / self.cache, tokens.sum() / slots)
         decoding = steps * self.step + read * self.cached_token + tokens.sum() * self.generated_token
-        return float(decoding + len(tokens) * self.prefill_seconds(self.prompt))
+        on_host = steps * self.host_step + tokens.sum() * self.host_token
+        return float(max(decoding, on_host) + len(tokens) * self.prefill_seconds(self.prompt))
 
 
 @dataclass(slots=True, eq=False)
@@ -93,6 +96,7 @@ class TimedEngine:
         self._owed_s -= seconds
         while self._owed_s < 0 and (rows := self._schedule()):
             step_s = hardware.step + rows * hardware.generated_token + self._cached * hardware.cached_token
+            step_s = max(step_s, hardware.host_step + rows * hardware.host_token)
             shortest = min([one.length - one.tokens for one in self.running])
             steps = max(1, min(shortest, math.ceil(-self._owed_s / step_s), int(hardware.cache - self._cached) // rows))
             self._owed_s += steps * (step_s + rows * (steps - 1) / 2 * hardware.cached_token)

@@ -61,9 +61,19 @@ def _fitted(notes: Notes) -> Hardware:
     sizes = [(1, one["rows"], one["cached"] + PROMPT_TOKENS * one["rows"]) for one in steps]
     decoding = np.linalg.lstsq(sizes, [one["seconds"] for one in steps], rcond=None)[0].tolist()
     tokens = sum(one["trained"] + PROMPT_TOKENS * one["rows"] for one in batches)
-    updates = (fmean(one["seconds"] for one in _of(notes, kind)) for kind in ("publish", "load"))
+    publish_s, load_s = (fmean(one["seconds"] for one in _of(notes, kind)) for kind in ("publish", "load"))
     return Hardware(
-        *decoding, 0, 0, sum(one["seconds"] for one in batches) / tokens, 0, 1 << 16, *updates, PROMPT_TOKENS
+        *decoding,
+        prefilled_token=0,
+        attention=0,
+        host_step=0,  # a CPU's steps include the host's time
+        host_token=0,
+        trained_token=sum(one["seconds"] for one in batches) / tokens,
+        trained_attention=0,
+        cache=1 << 16,
+        publish_s=publish_s,
+        load_s=load_s,
+        prompt=PROMPT_TOKENS,
     )
 
 

@@ -11,9 +11,9 @@ from benchmarks.speed.long_responses.engine import Hardware
 from benchmarks.speed.long_responses.lengths import Lengths
 from benchmarks.speed.long_responses.simulation import HELD_OUT, PROMPTS, Run
 from gvm_stream.config.resolve import with_options
-from gvm_stream.runner.gpus.rates import EngineRates, LearnerRates
+from gvm_stream.runner.gpus.rates import ADAPTER_SLOWDOWN, EngineRates, LearnerRates
 from gvm_stream.runner.gpus.timing import cache_tokens, shares_gpus
-from gvm_stream.runner.gpus.updates import ADAPTER_SLOWDOWN, UpdateSeconds
+from gvm_stream.runner.gpus.updates import UpdateSeconds
 from gvm_stream.runner.setup.evaluation import decide_evaluation
 from gvm_stream.runner.setup.workload import estimate_workload
 from gvm_stream.sizing.memory_needs import USABLE, Shape, learner_memory

@@ -14,8 +14,9 @@ from gvm_stream.sizing.memory_needs import DTYPE_BYTES, Shape, cache_bytes, engi
 LAYER_TRAFFIC, SAMPLER_TRAFFIC = 138, 30
 """Bytes that operations other than products move for a token: per hidden and intermediate unit of a trained layer, and
 per sampled logit."""
-HEAD_TRAFFIC = 10
-"""Values of the model's type that the fused head moves for a trained logit (`benchmarks/resources/head_traffic.py`)."""
+HEAD_TRAFFIC, HEAD_WEIGHT_TRAFFIC = 7, 0.003
+"""Values of the model's type that the fused head moves for a trained logit, and further ones for each hidden unit
+(`benchmarks/resources/head_traffic.py`)."""
 DECODE_S = {"vllm": 0.0012, "transformers": 0.025}
 """Seconds for starting the kernels of a decoding step."""
 HOST_TOKEN_S = 20e-6
@@ -90,7 +91,8 @@ class LearnerRates(NamedTuple):
         further = learner.gradient_checkpointing + frozen_models(config)
         products = 2 * (2 + (not learner.lora_rank) + further) * _multiplied(shape)
         traffic = LAYER_TRAFFIC * shape.layers * (shape.hidden + shape.intermediate)
-        traffic += HEAD_TRAFFIC * DTYPE_BYTES[config.model.dtype] * shape.vocabulary
+        logit_bytes = (HEAD_TRAFFIC + HEAD_WEIGHT_TRAFFIC * shape.hidden) * DTYPE_BYTES[config.model.dtype]
+        traffic += logit_bytes * shape.vocabulary
         attention = (ATTENTION_PASSES + further) * 2 * shape.layers * shape.hidden / ATTENTION_SPEED
         return cls(products / speeds.operations + traffic / speeds.memory, attention / speeds.operations)
 

@@ -1,7 +1,8 @@
-"""Decides on the batch size and the lag that keep the engines of GPUs full.
+"""Decides on the batch size and the lag on GPUs.
 
 While the longest response is generated, each other running rollout is followed by several more. They must all have a
-place in the batches that the lag allows, or the engines run empty.
+place in the batches that the lag allows, or the engines run empty. But a batch teaches less the older its rollouts are,
+so a longer lag has to save more time than it costs in learning.
 """
 
 from __future__ import annotations
@@ -9,20 +10,22 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from gvm_stream.config import Config, recommended, step_budget
+from gvm_stream.config import Config, recommended
 from gvm_stream.config.allocator_settings import capabilities_of
 from gvm_stream.gpu_info import Gpu
 from gvm_stream.runner.lengths import LONG_RESPONSES, mean_length
 from gvm_stream.runner.setup.draft import Draft
-from gvm_stream.runner.setup.gpu_settings import rollouts_in_engines
+from gvm_stream.runner.setup.gpu_settings import fitted_batch_seconds, rollouts_in_engines
 
 TAIL = 6
 """Length of the longest response over the mean, as in traces of Phi-4-reasoning (5.3) and Nemotron-Nano-9B (6.2). It is
 less under a limit that leaves reasoning little room."""
 MARGIN = 4 / 3
 """Factor on those places for weight updates, and for evaluations, during which engines keep older weights."""
-USUAL_LAG, SMALL_BATCH_LAG, MAX_LAG = 4, 6, 8
-"""The lag that the batch is sized for, the largest if it cannot grow, and the largest of all: prime-rl's default."""
+USUAL_LAG, MAX_LAG = 4, 8
+"""The lag that the batch is sized for, and the largest of all: prime-rl's default."""
+LAG_COST = 0.5
+"""Power of the lag with which the number of batches for the same accuracy grows (docs/results.md)."""
 MAX_ROLLOUTS, MAX_CLUSTER_ROLLOUTS = 2048, 4096
 """Largest number of rollouts to which a batch grows with the engines, and for long responses on over eight GPUs."""
 MIN_EPOCH = 8
@@ -40,12 +43,10 @@ def decide_pipeline(draft: Draft, gpus: Sequence[Gpu], prompts: int) -> None:
     config = draft.config()
     grows = len(gpus) > 2 and PROMPTS not in draft.fixed
     long = config.sampling.max_tokens >= LONG_RESPONSES
-    if not (long or grows):
-        return
-    response = mean_length(config.sampling.max_tokens, 1 / TAIL)
-    running = rollouts_in_engines(draft, gpus, response, full=long)
-    places = MARGIN * running * config.sampling.max_tokens / response
     if grows:
+        response = mean_length(config.sampling.max_tokens, 1 / TAIL)
+        running = rollouts_in_engines(draft, gpus, response, full=long)
+        places = MARGIN * running * config.sampling.max_tokens / response
         most = MAX_CLUSTER_ROLLOUTS if long and len(gpus) > 8 else MAX_ROLLOUTS
         wanted = min(places / (USUAL_LAG - 1) if long else running, most)
         group = config.allocation.usual_group
@@ -56,15 +57,29 @@ def decide_pipeline(draft: Draft, gpus: Sequence[Gpu], prompts: int) -> None:
                 PROMPTS, size, f"{size * group:g} rollouts per batch, to fill the engines; untested at this size"
             )
     if long and LAG not in draft.fixed:
-        batch = step_budget(draft.config().allocation)
-        lag = min(
-            1 + math.ceil(places / batch),
-            MAX_LAG if len(gpus) > 8 else USUAL_LAG if grows else SMALL_BATCH_LAG,
-        )
-        lag = min(lag, greatest_lag(config))
-        draft.revise(LAG, lag, "batches that are trained on while the longest response is generated; from a simulation")
+        _decide_lag(draft, gpus)
     if long and draft.given(LAG) and not capabilities_of(config.allocation).two_stage:
         draft.decide("allocation.carry_over", True, "groups with long responses join a later batch")
+
+
+def learning_time(batch_s: float, lag: int) -> float:
+    """Return the seconds in which a run with this lag learns as much as one batch teaches at a lag of 1."""
+    return batch_s * math.pow(lag, LAG_COST)
+
+
+def _decide_lag(draft: Draft, gpus: Sequence[Gpu]) -> None:
+    """Raise the lag for as long as that makes the run learn faster."""
+
+    def time_at(lag: int) -> float:
+        return learning_time(fitted_batch_seconds(draft, gpus, {LAG: lag}), lag)
+
+    lag, best = 1, time_at(1)
+    for longer in range(2, greatest_lag(draft.config()) + 1):
+        if (time := time_at(longer)) >= best:
+            break
+        lag, best = longer, time
+    if lag > 1:
+        draft.revise(LAG, lag, "batches that are trained on while the longest response is generated; calculated")
 
 
 def greatest_lag(config: Config) -> int:

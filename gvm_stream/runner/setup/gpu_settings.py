@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from gvm_stream.config import Config
 from gvm_stream.config.printing import toml_value
 from gvm_stream.gpu_info import BFLOAT16, OLDEST_FOR_VLLM, Gpu
 from gvm_stream.processes.system import total_memory, usable_cpus
-from gvm_stream.runner.gpus.fitting import PREFILL, RECOMPUTE, changed, faster_with_adapter, fit, native_dtype
+from gvm_stream.runner.gpus.fitting import PREFILL, RECOMPUTE, Keys, changed, faster_with_adapter, fit, native_dtype
 from gvm_stream.runner.gpus.placement import names_of, place, shortage
 from gvm_stream.runner.gpus.reward_models import DEVICE, fit_with_reward_models
-from gvm_stream.runner.gpus.timing import running_rollouts, shares_gpus
+from gvm_stream.runner.gpus.timing import BatchSeconds, running_rollouts, shares_gpus
 from gvm_stream.runner.setup.draft import Draft
 from gvm_stream.sizing.memory_needs import shape_of
 
@@ -31,12 +32,23 @@ REASONS = {
 }
 
 
+def as_fitted(draft: Draft, gpus: Sequence[Gpu], keys: Keys) -> Config:
+    """Return the configuration that fitting would give, if the draft had these keys."""
+    config = changed(draft.config(), keys)
+    return changed(config, fit(config, shape_of(config.model.source), gpus, total_memory(), draft.fixed) or {})
+
+
+def fitted_batch_seconds(draft: Draft, gpus: Sequence[Gpu], keys: Keys) -> float:
+    """Return the calculated time of a batch, if the run were fitted with these keys."""
+    config = as_fitted(draft, gpus, keys)
+    return BatchSeconds.of(config, shape_of(config.model.source), gpus[0], shared=shares_gpus(config, len(gpus))).total
+
+
 def rollouts_in_engines(draft: Draft, gpus: Sequence[Gpu], response: float, *, full: bool) -> float:
     """Return the number of rollouts of this mean length that all engines generate at a time, if the run were fitted
     as it is, or for engines that are always `full`."""
-    config = changed(draft.config(), {"allocation.prompts_per_step": 1 << 20} if full else {})
+    config = as_fitted(draft, gpus, {"allocation.prompts_per_step": 1 << 20} if full else {})
     shape = shape_of(config.model.source)
-    config = changed(config, fit(config, shape, gpus, total_memory(), draft.fixed) or {})
     shared = shares_gpus(config, len(gpus))
     return config.run.producers * running_rollouts(config, shape, gpus[0], shared=shared, response=response)
 

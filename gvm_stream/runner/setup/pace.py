@@ -6,9 +6,10 @@ import math
 from collections.abc import Sequence
 
 from gvm_stream.gpu_info import Gpu
+from gvm_stream.runner.gpus.fitting import changed
 from gvm_stream.runner.gpus.timing import BatchSeconds, shares_gpus
 from gvm_stream.runner.gpus.updates import UpdateSeconds
-from gvm_stream.runner.setup.batch_and_lag import LAG, greatest_lag
+from gvm_stream.runner.setup.batch_and_lag import LAG, greatest_lag, learning_time
 from gvm_stream.runner.setup.draft import Draft
 from gvm_stream.runner.setup.workload import estimate_workload
 from gvm_stream.sizing.memory_needs import Shape
@@ -30,21 +31,40 @@ def decide_pace(draft: Draft, shape: Shape, gpus: Sequence[Gpu], host: SharedMem
     batch_s, update = BatchSeconds.of(*on, shared=shared).total, UpdateSeconds.of(*on, host, shared=shared)
     if (batches := math.ceil(config.learner.checkpoint_s / batch_s)) > config.learner.checkpoint_every:
         draft.decide("learner.checkpoint_every", batches, "so that learner.checkpoint_s sets the interval")
-    if not (lag := config.allocation.max_lag):
+    if not config.allocation.max_lag:
         return batch_s
     own_engine = config.producer.engine in ("vllm", "transformers")  # a server must have been started for it
     if own_engine and update.recompute > UPDATE_SHARE * batch_s:
         reason = f"recomputing would take {update.recompute:.1f} s, and a batch takes {batch_s:.1f} s; calculated"
         draft.decide("producer.kv_policy", "keep", reason)
-    most, stall = lag if LAG in draft.fixed else max(lag, greatest_lag(config)), update.stall(draft.config())
-    work = estimate_workload(config, prompts=prompts, prompt_tokens=0, size=shape.parameters, gpu=True, batch_s=batch_s)
+    if "learner.publish_every" not in draft:
+        size = shape.parameters
+        work = estimate_workload(config, prompts=prompts, prompt_tokens=0, size=size, gpu=True, batch_s=batch_s)
+        _decide_publishing(draft, update, batch_s, most=work.steps // MIN_UPDATES)
+    return batch_s
+
+
+def _decide_publishing(draft: Draft, update: UpdateSeconds, batch_s: float, most: int) -> None:
+    """Publish less often if updates take long, with at `most` so many batches between two. That needs a longer lag,
+    which has to pay."""
+    config, lag_is_given = draft.config(), LAG in draft.fixed
+    lag, stall = config.allocation.max_lag, update.stall(config)
+    longest_lag = lag if lag_is_given else max(lag, greatest_lag(config))
     wanted = math.ceil(max(stall / UPDATE_SHARE, update.background) / batch_s)
-    if (
-        every := min(wanted, most - SAMPLING_LAG, work.steps // MIN_UPDATES)
-    ) > 1 and "learner.publish_every" not in draft:
+
+    def lag_for(every: int) -> int:
+        if lag_is_given or every == 1:
+            return lag
+        return min(longest_lag, max(lag, 1 + SAMPLING_LAG) + every - 1)
+
+    def time_for(every: int) -> float:
+        seconds = update.added_to(batch_s, changed(config, {"learner.publish_every": every}))
+        return learning_time(seconds, lag_for(every))
+
+    every = min(range(1, min(wanted, longest_lag - SAMPLING_LAG, most) + 1), key=time_for, default=1)
+    if every > 1:
         reason = f"an update stops the run for {stall:.1f} s, and a batch takes {batch_s:.1f} s; calculated"
         draft.decide("learner.publish_every", every, reason)
-        if LAG not in draft.fixed:
-            longer = min(most, max(lag, 1 + SAMPLING_LAG) + every - 1)
-            draft.revise(LAG, longer, "batches between two updates, and while the longest response is generated")
-    return batch_s
+        if not lag_is_given:
+            reason = "batches between two updates, and while the longest response is generated"
+            draft.revise(LAG, lag_for(every), reason)
