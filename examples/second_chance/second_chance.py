@@ -1,6 +1,6 @@
 """Chain arithmetic with a second chance: after a wrong answer, the question is asked again.
 
-This is an environment as the library `verifiers` (0.4) defines them. Nothing in it knows about gvm-stream.
+This is an environment as the library `verifiers` (0.5) defines them. Nothing in it knows about gvm-stream.
 """
 
 import json

@@ -19,7 +19,8 @@ from gvm_stream.environments.agents.rendering import WorkerRenderer
 from gvm_stream.environments.link import ProducerLink
 
 SPEAKER = "X-Session-ID"
-"""HTTP header in which `verifiers` names the conversation of a request. It serves as the key."""
+"""HTTP header in which `verifiers` names the conversation of a request. It serves as the key. That of a
+sub-agent has a colon and a further name."""
 FIELDS = "request_fields"
 """Sampling parameter with the fields of the chat request that `verifiers` has rendered."""
 
@@ -82,7 +83,8 @@ class Endpoint:
         return web.Response(body=reply.body, content_type="text/event-stream" if reply.stream else "application/json")
 
     async def _generate(self, request: web.Request) -> web.Response:
-        if not self._link.admits(speaker := request.headers.get(SPEAKER, "")):
+        speaker = request.headers.get(SPEAKER, "").partition(":")[0]
+        if not self._link.admits(speaker):
             return _unauthorized()
         body = await request.json()
         if "features" in body or "content_parts" in body:

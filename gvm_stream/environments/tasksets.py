@@ -1,4 +1,4 @@
-"""Environments of `verifiers` 0.4 and newer: a taskset, and the agents that work on its tasks."""
+"""Environments of `verifiers` 0.5: a taskset, and the agents that work on its tasks."""
 
 from __future__ import annotations
 
@@ -11,9 +11,10 @@ from verifiers.v1.clients import ModelContext
 from verifiers.v1.clients.train import ElasticRendererPool, TrainClient
 from verifiers.v1.configs.agent import agent_config_fields
 from verifiers.v1.configs.client import TrainClientConfig
+from verifiers.v1.configs.sampling import SamplingConfig
 from verifiers.v1.configs.taskset import TasksetConfig
 from verifiers.v1.task import Task
-from verifiers.v1.types import Sampling, content_text
+from verifiers.v1.types import content_text
 from verifiers.v1.utils.loaders import (
     default_harness_id,
     env_config_type,
@@ -78,11 +79,11 @@ class TasksetEnvironment:
             {
                 "base_url": url,
                 "api_key_var": "GVM_STREAM_NO_KEY",
-                "renderer": renderer_settings(tokenizer, renderer),
+                "renderer": renderer_settings(renderer),
                 "renderer_model_name": tokenizer,
             }
         )
-        self._context = ModelContext(model=self._setup.model, client=client, sampling=Sampling())
+        self._context = ModelContext(model=self._setup.model, client=client, sampling=SamplingConfig())
         pool = ElasticRendererPool(tokenizer, client.renderer, multiplex=client.multiplex)
         async with pool.acquire(), self._env.serving():  # loads the tokenizer before the first rollout waits for it
             yield
@@ -98,6 +99,10 @@ class TasksetEnvironment:
         if len(trained) != 1:
             return m.EpisodeEnded(rollout=0, problem=f"{len(trained)} agents are to be trained at once, expected one")
         (trace,) = trained
+        if trace.is_dropped:
+            return m.EpisodeEnded(rollout=0, problem=f"it has dropped the rollout: {trace.dropped}")
+        if trace.is_format_violation and not trace.rewards:
+            return m.EpisodeEnded(rollout=0, problem="a reply whose format the harness rejects", blame="mistake")
         parts = {name: reward.value for name, reward in trace.rewards.items() if reward is not None}
         scores = {name: float(value) for name, value in trace.metrics.items() if value is not None}
         scores |= {name: reward.score for name, reward in trace.rewards.items() if reward is not None}
@@ -124,7 +129,9 @@ def _pass_on_request_fields() -> None:
     """Have the library's client send the fields of a harness's request, such as `max_tokens`, which it would drop."""
     get_response = TrainClient.get_response
 
-    def with_fields(self: object, dialect: object, body: dict[str, Any], sampling: Sampling, **more: object) -> object:
+    def with_fields(
+        self: object, dialect: object, body: dict[str, Any], sampling: SamplingConfig, **more: object
+    ) -> object:
         fields = {name: value for name, value in body.items() if name not in RENDERED}
         return get_response(self, dialect, body, sampling.model_copy(update={FIELDS: fields}), **more)
 

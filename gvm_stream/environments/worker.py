@@ -20,6 +20,7 @@ from typing import Any, Protocol
 
 import msgspec
 
+from gvm_stream.dependencies.installed import install_advice
 from gvm_stream.environments.catalog import Catalog, Source, seeded
 from gvm_stream.environments.endpoint import Endpoint
 from gvm_stream.environments.event_loop import INTERRUPT, ROLLOUT, LoopState, WatchedLoop, cancel_blocking_code
@@ -61,7 +62,9 @@ def load(setup: Setup) -> Environment:
         major, minor = map(int, importlib.metadata.version("verifiers").split(".")[:2])
     except importlib.metadata.PackageNotFoundError as error:
         raise ImportError(f"the package verifiers is not installed for {sys.executable}") from error
-    if (major, minor) >= (0, 4):
+    if (major, minor) == (0, 4):
+        raise ImportError(f"{sys.executable} has verifiers 0.4; expected 0.5: {install_advice('environments')}")
+    if (major, minor) >= (0, 5):
         from gvm_stream.environments.tasksets import TasksetEnvironment
 
         return TasksetEnvironment(setup)

@@ -28,6 +28,6 @@ def _worker_modules(environment: Mapping[str, object]) -> list[str]:
     if environment.get("agent"):
         return ["gvm_stream.environments.agents.player"]
     with suppress(PackageNotFoundError):  # the worker says so
-        if environment.get("id") and version("verifiers").startswith("0.4."):
+        if environment.get("id") and version("verifiers").startswith("0.5."):
             return ["gvm_stream.environments.tasksets"]
     return []

@@ -61,5 +61,11 @@ class ToolSyntax:
         self, prompt: list[int], turn: list[int], results: list[Any], tools: Sequence[Schema] = ()
     ) -> list[int] | None:
         """Return the tokens so far with the results of the turn's calls, or None if the turn cannot be continued."""
-        rendered = self._renderer.bridge_to_next_turn(prompt, turn, results, tools=[*tools] or self._schemas or None)
+        options: dict[str, Any] = {"tools": [*tools] or self._schemas or None}
+        without_ids = all(result["role"] == "tool" and "tool_call_id" not in result for result in results)
+        if without_ids and getattr(self._renderer, "supports_previous_tool_call_ids", False):
+            # These are in the order of the calls. The renderer sorts several results by id, and declines them without.
+            results = [{**result, "tool_call_id": f"call_{number}"} for number, result in enumerate(results)]
+            options["previous_tool_call_ids"] = [result["tool_call_id"] for result in results]
+        rendered = self._renderer.bridge_to_next_turn(prompt, turn, results, **options)
         return None if rendered is None else list(rendered.token_ids)
