@@ -68,7 +68,7 @@ services:
       - 127.0.0.1:9090:9090
 
   grafana:
-    image: grafana/grafana-oss:11.6.0
+    image: grafana/grafana:11.6.16
     restart: unless-stopped
     depends_on:
       - prometheus

@@ -58,6 +58,12 @@ def test_panels_do_not_cover_each_other(path: Path) -> None:
     assert max(cells.values()) == 1
 
 
+@pytest.mark.parametrize("path", sorted(FOLDER.glob("*.json")), ids=lambda path: path.stem)
+def test_rows_and_panels_are_numbered(path: Path) -> None:
+    ids = [panel.get("id") for panel in json.loads(path.read_text())["panels"]]
+    assert ids == list(range(1, len(ids) + 1))
+
+
 def test_the_checked_in_dashboards_are_those_of_the_code() -> None:
     from gvm_stream.metrics.dashboards.boards import BOARDS
     from gvm_stream.metrics.dashboards.panels import to_json

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from copy import deepcopy
+from itertools import count
 from string import ascii_uppercase
 from typing import NamedTuple, TypeAlias, TypeVar
 
@@ -190,11 +191,12 @@ def dashboard(name: str, title: str, about: str, rows: dict[str, list[Panel]]) -
             .all_value(".*")
         )
     )
+    ids = count(1)
     for row, panels in rows.items():
-        board.with_row(Row(row))
+        board.with_row(Row(row).id(next(ids)))
         for panel in panels:
-            # The dashboard sets the panel's position, and other dashboards may show the same panel.
-            board.with_panel(deepcopy(panel))
+            # The dashboard sets the panel's position and id, and other dashboards may show the same panel.
+            board.with_panel(deepcopy(panel).id(next(ids)))
     return board
 
 
