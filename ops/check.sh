@@ -50,16 +50,17 @@ systemd-analyze verify --man=no --recursive-errors=no \
 [[ ! -s $scratch/systemd ]]
 
 say 'extras for GPUs'
-extras=(--extra={vllm,vllm-server,environments,lora,reasoning-gym,gpu-metrics})
+extras=(--extra={vllm,vllm-server,agents,lora,reasoning-gym,gpu-metrics})
 for constraints in /dev/null constraints-gpu.txt; do # resolved, not installed
     "$tools/bin/uv" pip compile --quiet --no-annotate --python "$tools/bin/python" -c "$constraints" "${extras[@]}" \
-        pyproject.toml | grep -E '^(vllm|torch|verifiers)==' | xargs
+        pyproject.toml | grep -E '^(vllm|torch|renderers)==' | xargs
 done
 resolved_vllm() {
     "$tools/bin/uv" pip compile --quiet --no-annotate --python "$tools/bin/python" "$@" pyproject.toml | grep '^vllm=='
 }
 newest=$(resolved_vllm --extra=vllm)
 [[ $(resolved_vllm --extra={vllm,agents}) == "$newest" ]] # agents and tools do not hold it back
+[[ $(resolved_vllm --extra={vllm,environments}) == "$newest" ]] # nor do environments
 
 say 'prometheus'
 promtool check config ops/prometheus/{prometheus,local}.yml

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -13,7 +14,7 @@ from verifiers.v1.configs.agent import agent_config_fields
 from verifiers.v1.configs.client import TrainClientConfig
 from verifiers.v1.configs.sampling import SamplingConfig
 from verifiers.v1.configs.taskset import TasksetConfig
-from verifiers.v1.task import Task
+from verifiers.v1.task import Task, TaskData
 from verifiers.v1.types import content_text
 from verifiers.v1.utils.loaders import (
     default_harness_id,
@@ -35,6 +36,8 @@ HELDOUT_SPLITS = ("heldout", "validation", "val", "dev", "eval", "test")
 """Names that tasksets give to their evaluation set, the preferred ones first."""
 RENDERED = ("model", "messages", "tools", "stream", "stream_options")
 """Fields of a request that `verifiers` deals with."""
+LATER_FIELDS = ("agent_home", "scoring")
+"""Fields of a task that `verifiers` 0.4 did not have."""
 
 
 class TasksetEnvironment:
@@ -65,11 +68,13 @@ class TasksetEnvironment:
         if task.config != self._env.taskset.config.task:
             attributes[".config"] = task.config.model_dump()
         hidden = {name: getattr(task.data, name) for name, of in type(task.data).model_fields.items() if of.exclude}
-        return {**task.data.model_dump(), **hidden, **attributes}
+        return {**_stored_form(task.data), **hidden, **attributes}
 
     def rebuild(self, split: m.Split, data: str) -> object:
         like = self.tasks[split].first[0]
-        return type(like)(type(like.data).model_validate_json(data), self._env.taskset.config.task)
+        fields = json.loads(data)
+        fields["network"] = {"allow": fields.pop("network_allow"), "block": fields.pop("network_block")}
+        return type(like)(type(like.data).model_validate_json(json.dumps(fields)), self._env.taskset.config.task)
 
     @asynccontextmanager
     async def serving(self, url: str) -> AsyncIterator[None]:
@@ -123,6 +128,15 @@ class TasksetEnvironment:
                 given.setdefault("runtime", {"type": "subprocess"})
             options[name] = given
         return {**options, "taskset": {"id": setup.id, **setup.args}}
+
+
+def _stored_form(data: TaskData) -> dict[str, Any]:
+    """Return the fields of a task in the form of `verifiers` 0.4. A run stores its tasks, and finds them again by a
+    hash of these, so they must not change with the library's release."""
+    declared = type(data).model_fields
+    unused = {name for name in LATER_FIELDS if getattr(data, name) == declared[name].default}
+    fields = data.model_dump(exclude={"network", *unused})
+    return {**fields, "network_allow": data.network.allow, "network_block": data.network.block}
 
 
 def _pass_on_request_fields() -> None:

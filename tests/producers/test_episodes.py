@@ -16,6 +16,7 @@ from gvm_stream.wire.messages import TrainGroup, TrainRollout
 from gvm_stream.wire.payload import CONTEXT, OBSERVED
 from tests.support.episodes import configured, ended, environments, request
 from tests.support.packing import pack
+from tests.support.tool_model import save_tool_model
 from tests.support.train_groups import RLOO, planned
 
 pytestmark = [pytest.mark.stream, pytest.mark.timeout(400)]
@@ -33,7 +34,7 @@ async def test_every_rollout_ends_as_its_environment_lets_it(monkeypatch: pytest
         "--verifier.success_threshold=2",
     )
     async with environments(config) as episodes:
-        ways = ("one turn", "two turns", "new context", "too long", "raises")
+        ways = ("one turn", "two turns", "new context", "too long", "raises", "drops", "bad format")
         episodes.submit([request(number, way) for number, way in enumerate(ways)])
         done = {ways[number]: completion for number, completion in (await ended(episodes, len(ways))).items()}
 
@@ -53,6 +54,10 @@ async def test_every_rollout_ends_as_its_environment_lets_it(monkeypatch: pytest
         assert too_long.tokens.size <= config.data.max_prompt_tokens + config.sampling.max_tokens
         assert isinstance(done["raises"].verdict, VerdictUnscorable)
         assert "the tool is broken" in done["raises"].verdict.reason
+        assert isinstance(done["drops"].verdict, VerdictUnscorable)
+        assert "dropped the rollout: the judge is unsure" in done["drops"].verdict.reason
+        assert isinstance(done["bad format"].verdict, VerdictScored)
+        assert done["bad format"].stand_in
         assert_only_sampled_tokens_are_trained_on(config, [done["two turns"], done["new context"]])
 
         with monkeypatch.context() as patched:
@@ -156,3 +161,12 @@ async def test_a_harness_gets_its_limits_and_is_truncated_when_its_client_raises
     assert (done[0].finish, done[0].verdict.parts["turns"]) == ("stop", 2)
     assert (done[1].finish, done[1].verdict.reward) == ("length", 0)
     assert caplog.text.count("the field seed") == 1
+
+
+async def test_the_model_calls_the_tool_of_a_task_and_sees_its_result(tmp_path) -> None:
+    config = configured("--environment.id=tool_tasks", f"--model.path={save_tool_model(tmp_path)}")
+    async with environments(config) as episodes:
+        episodes.submit([request(0, "one turn")])
+        done = (await ended(episodes, 1))[0]
+    assert done.verdict.reward == 1
+    assert kinds(done) == [CONTEXT, 0, OBSERVED, 0]

@@ -49,6 +49,10 @@ class Odd(vf.SingleAgentEnv):
                 time.sleep(1000)  # noqa: ASYNC251
             elif way == "exits":
                 os._exit(1)
+            elif way == "drops":
+                interaction.trace.drop("the judge is unsure")
+            elif way == "bad format":
+                interaction.trace.stop("format_violation")
 
 
 __all__ = ["Odd", "OddTaskset"]
