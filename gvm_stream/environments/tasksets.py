@@ -1,7 +1,8 @@
-"""Environments of `verifiers` 0.4 and newer: a taskset, and the agents that work on its tasks."""
+"""Environments of `verifiers` 0.5: a taskset, and the agents that work on its tasks."""
 
 from __future__ import annotations
 
+import json
 import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -11,9 +12,10 @@ from verifiers.v1.clients import ModelContext
 from verifiers.v1.clients.train import ElasticRendererPool, TrainClient
 from verifiers.v1.configs.agent import agent_config_fields
 from verifiers.v1.configs.client import TrainClientConfig
+from verifiers.v1.configs.sampling import SamplingConfig
 from verifiers.v1.configs.taskset import TasksetConfig
-from verifiers.v1.task import Task
-from verifiers.v1.types import Sampling, content_text
+from verifiers.v1.task import Task, TaskData
+from verifiers.v1.types import content_text
 from verifiers.v1.utils.loaders import (
     default_harness_id,
     env_config_type,
@@ -34,6 +36,8 @@ HELDOUT_SPLITS = ("heldout", "validation", "val", "dev", "eval", "test")
 """Names that tasksets give to their evaluation set, the preferred ones first."""
 RENDERED = ("model", "messages", "tools", "stream", "stream_options")
 """Fields of a request that `verifiers` deals with."""
+LATER_FIELDS = ("agent_home", "scoring")
+"""Fields of a task that `verifiers` 0.4 did not have."""
 
 
 class TasksetEnvironment:
@@ -64,11 +68,13 @@ class TasksetEnvironment:
         if task.config != self._env.taskset.config.task:
             attributes[".config"] = task.config.model_dump()
         hidden = {name: getattr(task.data, name) for name, of in type(task.data).model_fields.items() if of.exclude}
-        return {**task.data.model_dump(), **hidden, **attributes}
+        return {**_stored_form(task.data), **hidden, **attributes}
 
     def rebuild(self, split: m.Split, data: str) -> object:
         like = self.tasks[split].first[0]
-        return type(like)(type(like.data).model_validate_json(data), self._env.taskset.config.task)
+        fields = json.loads(data)
+        fields["network"] = {"allow": fields.pop("network_allow"), "block": fields.pop("network_block")}
+        return type(like)(type(like.data).model_validate_json(json.dumps(fields)), self._env.taskset.config.task)
 
     @asynccontextmanager
     async def serving(self, url: str) -> AsyncIterator[None]:
@@ -78,11 +84,11 @@ class TasksetEnvironment:
             {
                 "base_url": url,
                 "api_key_var": "GVM_STREAM_NO_KEY",
-                "renderer": renderer_settings(tokenizer, renderer),
+                "renderer": renderer_settings(renderer),
                 "renderer_model_name": tokenizer,
             }
         )
-        self._context = ModelContext(model=self._setup.model, client=client, sampling=Sampling())
+        self._context = ModelContext(model=self._setup.model, client=client, sampling=SamplingConfig())
         pool = ElasticRendererPool(tokenizer, client.renderer, multiplex=client.multiplex)
         async with pool.acquire(), self._env.serving():  # loads the tokenizer before the first rollout waits for it
             yield
@@ -98,6 +104,10 @@ class TasksetEnvironment:
         if len(trained) != 1:
             return m.EpisodeEnded(rollout=0, problem=f"{len(trained)} agents are to be trained at once, expected one")
         (trace,) = trained
+        if trace.is_dropped:
+            return m.EpisodeEnded(rollout=0, problem=f"it has dropped the rollout: {trace.dropped}")
+        if trace.is_format_violation and not trace.rewards:
+            return m.EpisodeEnded(rollout=0, problem="a reply whose format the harness rejects", blame="mistake")
         parts = {name: reward.value for name, reward in trace.rewards.items() if reward is not None}
         scores = {name: float(value) for name, value in trace.metrics.items() if value is not None}
         scores |= {name: reward.score for name, reward in trace.rewards.items() if reward is not None}
@@ -120,11 +130,22 @@ class TasksetEnvironment:
         return {**options, "taskset": {"id": setup.id, **setup.args}}
 
 
+def _stored_form(data: TaskData) -> dict[str, Any]:
+    """Return the fields of a task in the form of `verifiers` 0.4. A run stores its tasks, and finds them again by a
+    hash of these, so they must not change with the library's release."""
+    declared = type(data).model_fields
+    unused = {name for name in LATER_FIELDS if getattr(data, name) == declared[name].default}
+    fields = data.model_dump(exclude={"network", *unused})
+    return {**fields, "network_allow": data.network.allow, "network_block": data.network.block}
+
+
 def _pass_on_request_fields() -> None:
     """Have the library's client send the fields of a harness's request, such as `max_tokens`, which it would drop."""
     get_response = TrainClient.get_response
 
-    def with_fields(self: object, dialect: object, body: dict[str, Any], sampling: Sampling, **more: object) -> object:
+    def with_fields(
+        self: object, dialect: object, body: dict[str, Any], sampling: SamplingConfig, **more: object
+    ) -> object:
         fields = {name: value for name, value in body.items() if name not in RENDERED}
         return get_response(self, dialect, body, sampling.model_copy(update={FIELDS: fields}), **more)
 
