@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Everything that is worth knowing about a machine with GPUs, in one command: a call of `train`, the speeds, and
-# short runs with two ranks, a resume, a variance target, LoRA, QLoRA, 8-bit AdamW, top-p, compilation,
+# short runs with two ranks, a resume, a variance target, LoRA, QLoRA, 8-bit AdamW, float16, top-p, compilation,
 # offloading, NCCL and a server.
 #
 #     benchmarks/gpu_day.sh [FOLDER]        # FOLDER is new and gets gpu_day.json; the default is runs/gpu_day-TIME
