@@ -4,7 +4,6 @@ import json
 import shutil
 import tomllib
 from itertools import product
-from types import SimpleNamespace
 
 import pytest
 from datasets import Dataset, DatasetDict
@@ -20,6 +19,7 @@ from gvm_stream.runner.setup.answers import form_of
 from gvm_stream.runner.setup.decisions import decide, decide_machine
 from gvm_stream.runner.setup.draft import Draft
 from gvm_stream.runner.setup.training import decide_training
+from gvm_stream.sizing.memory_needs import shape_of
 from gvm_stream.verify.rules import judge
 from gvm_stream.verify.verdict import VerifyItem
 from tests.support.code_data import prepared
@@ -323,7 +323,9 @@ def test_a_cpu_gets_the_faster_engine_with_the_steps_of_the_recipe_and_a_measure
     family, given, expected, tmp_path, monkeypatch
 ):
     monkeypatch.setattr("gvm_stream.config.engine.vllm_release", lambda: "vllm 0.32.0")
-    monkeypatch.setattr("gvm_stream.runner.setup.decisions.shape_of", lambda _: SimpleNamespace(parameters=10**8))
+    monkeypatch.setattr(
+        "gvm_stream.runner.setup.decisions.shape_of", lambda path: shape_of(path)._replace(parameters=10**8)
+    )
     data, devices = (
         table(tmp_path / "sums.csv", ["question", "answer"], SUMS),
         ["learner.device=cpu", "producer.device=cpu"],
