@@ -7,8 +7,8 @@ The forward kernel is the online softmax of Milakov and Gimelshein (arXiv 1805.0
 from __future__ import annotations
 
 import torch
-import triton
-import triton.language as tl
+import triton  # type: ignore[import-untyped]
+import triton.language as tl  # type: ignore[import-untyped]
 from torch import Tensor
 
 from gvm_stream.models.plain_logits import Scaling, SlopeTerms
@@ -23,7 +23,7 @@ LOWEST = tl.constexpr(-1e30)
 def scores(logits: Tensor, tokens: Tensor, scaling: Scaling) -> tuple[Tensor, Tensor]:
     logprobs = tokens.new_empty(tokens.shape, dtype=torch.float32)
     entropies = tokens.new_empty(len(tokens), dtype=torch.float32)
-    with torch.cuda.device_of(logits):
+    with torch.cuda.device_of(logits):  # type: ignore[no-untyped-call]
         scores_kernel[(len(logits),)](
             logits,
             tokens.contiguous(),
@@ -40,7 +40,7 @@ def scores(logits: Tensor, tokens: Tensor, scaling: Scaling) -> tuple[Tensor, Te
 
 def to_slopes(logits: Tensor, terms: SlopeTerms, scaling: Scaling) -> None:
     tilts = torch.zeros_like(terms.offsets) if terms.tilts is None else terms.tilts
-    with torch.cuda.device_of(logits):
+    with torch.cuda.device_of(logits):  # type: ignore[no-untyped-call]
         slopes_kernel[(len(logits),)](
             logits,
             torch.cat([terms.offsets, tilts, terms.log_sums], 1),
@@ -51,7 +51,7 @@ def to_slopes(logits: Tensor, terms: SlopeTerms, scaling: Scaling) -> None:
         )
 
 
-@triton.jit
+@triton.jit  # type: ignore[untyped-decorator]
 def _capped(logits: tl.tensor, softcap: tl.tensor) -> tl.tensor:
     values = logits.to(tl.float32)
     if softcap > 0:
@@ -59,7 +59,7 @@ def _capped(logits: tl.tensor, softcap: tl.tensor) -> tl.tensor:
     return values
 
 
-@triton.jit(do_not_specialize=["tokens", "asked"])
+@triton.jit(do_not_specialize=["tokens", "asked"])  # type: ignore[untyped-decorator]
 def scores_kernel(
     logits: tl.tensor,
     tokens: tl.tensor,
@@ -94,7 +94,7 @@ def scores_kernel(
         tl.store(logprobs + row * asked + places, values - largest - tl.log(total), mask=places < asked)
 
 
-@triton.jit
+@triton.jit  # type: ignore[untyped-decorator]
 def slopes_kernel(
     logits: tl.tensor, terms: tl.tensor, width: tl.tensor, coldness: tl.tensor, softcap: tl.tensor
 ) -> None:
