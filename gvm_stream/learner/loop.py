@@ -37,6 +37,7 @@ from gvm_stream.metrics.pace import Pace
 from gvm_stream.metrics.trackers import Log
 from gvm_stream.processes.attempts import report_working
 from gvm_stream.processes.logs import Throttle, set_version
+from gvm_stream.processes.system import return_freed_memory
 from gvm_stream.weights.publish import delete_old_versions, published_versions
 from gvm_stream.wire.messages import Batch, Goodbye, StepDone, StepStats, TrainGroup
 
@@ -44,6 +45,9 @@ log = logging.getLogger(__name__)
 
 DISK_INTERVAL_S = 30.0
 """Least time between two measurements of the run directory."""
+TRIM_INTERVAL_S = 120.0
+"""Least time between two returns of freed memory. The gaps in a CPU learner's heap grow from batch to batch, and taking
+the pages back costs about a second for a small model."""
 
 
 class Learner:
@@ -84,6 +88,7 @@ class Learner:
         self._open_publisher()
         self._step = 0
         self._progress = Throttle()
+        self._trimmed_at = time.monotonic()
         self._history: list[StepStats] = []
         self._changed = False
         """True if the weights have changed since the newest version was published."""
@@ -128,6 +133,7 @@ class Learner:
                 self._save()
             elif self._saving.is_due_by_time(time.monotonic() - asked_at):
                 self._save(timed=True)
+            self._trim_memory()
         self._publisher.wait()
         while self._at_the_end:
             feed.wait_for_stop()
@@ -227,6 +233,11 @@ class Learner:
                 f"{self._trainer.skipped_in_a_row} batches in a row gave no usable gradient, the last because of "
                 f"{result.reason}" + (f"; {DIVERGED}" if has_diverged(self._history) else "")
             )
+
+    def _trim_memory(self) -> None:
+        if self._config.learner.device == "cpu" and time.monotonic() > self._trimmed_at + TRIM_INTERVAL_S:
+            return_freed_memory()
+            self._trimmed_at = time.monotonic()
 
     def _working(self) -> None:
         self._feed.working()
