@@ -92,7 +92,8 @@ class Publisher:
         there is only one copy in memory. Skipping to the newest version would gain nothing when `allocation.max_lag`
         makes the sampling wait for each of them. Nothing is published while there is `trouble`.
 
-        Without `copy`, the weights go to their file a piece at a time, before this returns.
+        Without `copy`, the weights go to their file a piece at a time, before this returns. Raise ModelError if the
+        model overflows in float16.
         """
         self.wait()
         if self._ranks.share(self.trouble()):
