@@ -18,7 +18,6 @@ NAMES = {
     "map of leaves": "torch.utils._pytree:tree_map_only",
     "native bfloat16": "torch:ops.mkldnn._is_mkldnn_bf16_supported",
     "attention kernel": "transformers:PreTrainedConfig._attn_implementation",
-    "tool arguments": "renderers.default:_decode_tool_call_arguments",
 }
 """Paths of the form `module:name`, by what they are. The functions below are the only way to them."""
 
@@ -111,11 +110,6 @@ def has_native_bfloat16() -> bool:
 def attention_kernel(config: object) -> str:
     """Return the name of the kernel for attention that a configuration of transformers has."""
     return str(find(NAMES["attention kernel"]).fget(config))
-
-
-def with_decoded_tool_arguments(messages: object) -> list[Any]:
-    """Return the messages with the arguments of tool calls as dicts, which chat templates expect."""
-    return list(find(NAMES["tool arguments"])(messages))
 
 
 def _has(owner: type, name: str) -> bool:
