@@ -11,13 +11,13 @@ from typing import Any
 
 from msgspec.structs import force_setattr, replace
 
-from gvm_stream.checks.before_start import needs_bfloat16_on_vllm
+from gvm_stream.checks.before_start import float16_suits, needs_bfloat16_on_vllm
 from gvm_stream.checks.engine import adapter_problem
 from gvm_stream.config import Config
-from gvm_stream.gpu_info import BFLOAT16, Gpu
+from gvm_stream.gpu_info import BFLOAT16, FLOAT16, Gpu
 from gvm_stream.runner.gpus.assignment import MIN_SLOTS, DoesNotFit, has_local_engines
 from gvm_stream.runner.gpus.free_memory import assign_free
-from gvm_stream.runner.gpus.timing import batch_seconds, sampling_seconds, training_seconds
+from gvm_stream.runner.gpus.timing import BatchSeconds, batch_seconds
 from gvm_stream.sizing.memory_needs import PREFILL_OPTION, Shape, engine_devices
 
 Keys = dict[str, Any]
@@ -26,8 +26,11 @@ MIN_TOKENS, SHORT_PREFILL = 1024, 2048
 MIN_SLOTS_QUANTIZED = 8
 """Fewest slots for a 4-bit model, after which no remedy is left."""
 PREFILL = f"producer.engine_options.{PREFILL_OPTION}"
+RECOMPUTE = "learner.gradient_checkpointing"
 WORTH_A_KEY = 1.02
 """Speed-up from which a size is lowered although it fits."""
+WORTH_AN_ADAPTER = 1.25
+"""Speed-up from which an adapter is trained on one GPU although all weights fit. Its cheaper passes alone give less."""
 WORTH_SAYING = 1.15
 """Speed-up from which another division is advised."""
 
@@ -36,16 +39,40 @@ def fit(config: Config, shape: Shape, gpus: Sequence[Gpu], memory: int, fixed: C
     """Return the keys to change, none of them `fixed`, with which the run fits on `gpus` and in `memory` bytes of main
     memory; None if there are none. The first remedy that can fit is taken, with its fastest sizes and division."""
     for remedy in _remedies(config, gpus, fixed):
-        base = changed(config, remedy)
-        sizes = _sizes(base, fixed)
-        for shared in (False, True):
-            divisions = _divisions(base, len(gpus), fixed, shared=shared)
-            possible = [one for one in divisions if _fits(changed(base, one | sizes[-1]), shape, gpus, memory)]
-            tried = [(keys := one | size, changed(base, keys)) for one in possible for size in sizes]
-            tried.sort(key=lambda pair: _preference(pair[0], pair[1], shape, gpus[0], shared=shared))
-            for keys, candidate in tried:
-                if _fits(candidate, shape, gpus, memory):
-                    return _changed_keys(config, remedy | keys)
+        if (keys := _fastest(changed(config, remedy), shape, gpus, memory, fixed)) is not None:
+            return _changed_keys(config, remedy | keys)
+    return None
+
+
+def faster_with_adapter(
+    config: Config, keys: Keys, shape: Shape, gpu: Gpu, memory: int, fixed: Container[str]
+) -> Keys | None:
+    """Return the keys for an adapter on one GPU, if the fitting `keys` train all weights and are much slower. That is
+    so if the learner leaves the engine little room. A given learning rate is meant for all weights."""
+    whole = changed(config, keys)
+    if whole.learner.lora_rank or "learner.lora_rank" in fixed or whole.learner.lr != "auto":
+        return None
+    if not has_local_engines(whole):
+        return None
+    adapter: Keys = {"learner.lora_rank": LORA_RANK}
+    if (sizes := _fastest(changed(config, adapter), shape, [gpu], memory, fixed)) is None:
+        return None
+    with_whole = BatchSeconds.of(whole, shape, gpu, shared=True).total
+    with_adapter = BatchSeconds.of(changed(config, adapter | sizes), shape, gpu, shared=True).total
+    return adapter | sizes if with_whole > WORTH_AN_ADAPTER * with_adapter else None
+
+
+def _fastest(config: Config, shape: Shape, gpus: Sequence[Gpu], memory: int, fixed: Container[str]) -> Keys | None:
+    """Return the fastest sizes and division that fit. GPUs are shared only if nothing else does."""
+    sizes = _sizes(config, fixed)
+    for shared in (False, True):
+        divisions = _divisions(config, len(gpus), fixed, shared=shared)
+        possible = [one for one in divisions if _fits(changed(config, one | sizes[-1]), shape, gpus, memory)]
+        tried = [(keys := one | size, changed(config, keys)) for one in possible for size in sizes]
+        tried.sort(key=lambda pair: _preference(pair[0], pair[1], shape, gpus[0], shared=shared))
+        for keys, candidate in tried:
+            if _fits(candidate, shape, gpus, memory):
+                return keys
     return None
 
 
@@ -86,20 +113,11 @@ def _changed_keys(config: Config, keys: Keys) -> Keys:
 
 def _remedies(config: Config, gpus: Sequence[Gpu], fixed: Container[str]) -> Iterator[Keys]:
     """Yield what saves memory, the least drastic first."""
-    recompute: Keys = {"learner.gradient_checkpointing": True}
-    activations, state = {"learner.offload_activations": True}, {"learner.offload_state": True}
-    savings = [{}, recompute, recompute | activations, recompute | state, recompute | activations | state]
-    types: list[Keys] = [{}]
-    if any(gpu.capability < BFLOAT16 for gpu in gpus):
-        in_vllm = config.producer.engine == "vllm"
-        if in_vllm:
-            types = [] if needs_bfloat16_on_vllm(config.model.source) else [{"model.dtype": "float32"}]
-        if not (config.producer.engine_options or config.producer.weights == "nccl"):  # torch emulates bfloat16
-            types.append({"model.dtype": "bfloat16"} | ({"producer.engine": "transformers"} if in_vllm else {}))
-    else:
-        types.append({"model.dtype": "bfloat16"})
+    activations: Keys = {RECOMPUTE: True, "learner.offload_activations": True}
+    state: Keys = {RECOMPUTE: True, "learner.offload_state": True}
+    savings = [{}, activations, state, activations | state]
     lora, seen = {"learner.lora_rank": config.learner.lora_rank or LORA_RANK}, []
-    for bits, dtype, adapter in product(_fewer_bits(config), types, ({}, lora)):
+    for bits, dtype, adapter in product(_fewer_bits(config), _types(config, gpus), ({}, lora)):
         for engine, saving in product(_engines(changed(config, bits | dtype | adapter)), savings):
             keys = _changed_keys(config, bits | dtype | adapter | engine | saving)
             if "producer.engine" in keys and config.producer.device == "cpu":  # which vLLM disregards
@@ -107,6 +125,30 @@ def _remedies(config: Config, gpus: Sequence[Gpu], fixed: Container[str]) -> Ite
             if keys not in seen and not any(key in fixed for key in keys):
                 seen.append(keys)
                 yield keys
+
+
+def native_dtype(config: Config, gpus: Sequence[Gpu]) -> str:
+    """Return the fastest type in which all these GPUs can compute the run's models."""
+    oldest = min(gpu.capability for gpu in gpus)
+    if oldest >= BFLOAT16:
+        return "bfloat16"
+    return "float16" if oldest >= FLOAT16 and float16_suits(config) else "float32"
+
+
+def _types(config: Config, gpus: Sequence[Gpu]) -> list[Keys]:
+    """Return the types to try, each with its engine. On GPUs without bfloat16, the transformers engine can do what
+    vLLM cannot: it has kernels for all heads, and torch emulates bfloat16."""
+    producer, native = config.producer, native_dtype(config, gpus)
+    types: list[Keys] = [{"model.dtype": dtype} for dtype in (config.model.dtype, native)]
+    if native == "bfloat16":
+        return types
+    with_emulated = [*types, {"model.dtype": "bfloat16"}]
+    if producer.engine != "vllm":
+        return with_emulated
+    in_vllm = [] if needs_bfloat16_on_vllm(config.model.source) else types
+    if producer.engine_options or producer.weights == "nccl":
+        return in_vllm
+    return in_vllm + [keys | {"producer.engine": "transformers"} for keys in with_emulated]
 
 
 def _fewer_bits(config: Config) -> list[Keys]:
@@ -128,7 +170,7 @@ def _engines(config: Config) -> list[Keys]:
 
 
 def _sizes(config: Config, fixed: Container[str]) -> list[Keys]:
-    """Return the sizes of passes and of engines; the last take least memory."""
+    """Return the sizes of passes and of engines, with layers kept or recomputed; the last take least memory."""
 
     def halves(key: str, least: int) -> list[Keys]:
         first = attrgetter(key)(config)
@@ -141,7 +183,11 @@ def _sizes(config: Config, fixed: Container[str]) -> list[Keys]:
     prefills: list[Keys] = [{}]
     if producer.engine == "vllm" and PREFILL_OPTION not in producer.engine_options and producer.slots < SHORT_PREFILL:
         prefills.append({PREFILL: SHORT_PREFILL})
-    return [a | b | c for a, b, c in product(halves("learner.micro_batch_tokens", MIN_TOKENS), slots, prefills)]
+    layers: list[Keys] = [{}]
+    if not config.learner.gradient_checkpointing and RECOMPUTE not in fixed:
+        layers.append({RECOMPUTE: True})
+    passes = halves("learner.micro_batch_tokens", MIN_TOKENS)
+    return [a | b | c | d for a, b, c, d in product(layers, passes, slots, prefills)]
 
 
 def _divisions(config: Config, count: int, fixed: Container[str], *, shared: bool) -> list[Keys]:
@@ -169,11 +215,11 @@ def _fits(config: Config, shape: Shape, gpus: Sequence[Gpu], memory: int) -> boo
     return True
 
 
-def _sides(config: Config, shape: Shape, gpu: Gpu, *, shared: bool = False) -> tuple[float, float]:
-    ranks, producers = config.learner.ranks or 1, config.run.producers
-    return training_seconds(config, shape, gpu, ranks), sampling_seconds(config, shape, gpu, producers, shared=shared)
+def _sides(config: Config, shape: Shape, gpu: Gpu) -> tuple[float, float]:
+    seconds = BatchSeconds.of(config, shape, gpu)
+    return seconds.training, seconds.sampling
 
 
 def _preference(keys: Keys, config: Config, shape: Shape, gpu: Gpu, *, shared: bool) -> tuple[float, float]:
-    sides = _sides(config, shape, gpu, shared=shared)
-    return batch_seconds(config, *sides, shared=shared) * WORTH_A_KEY ** len(keys), sum(sides)
+    seconds = BatchSeconds.of(config, shape, gpu, shared=shared)
+    return seconds.total * WORTH_A_KEY ** len(keys), seconds.training + seconds.sampling

@@ -4,23 +4,24 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from gvm_stream.config import Config
 from gvm_stream.config.printing import toml_value
 from gvm_stream.gpu_info import BFLOAT16, OLDEST_FOR_VLLM, Gpu
 from gvm_stream.processes.system import total_memory, usable_cpus
-from gvm_stream.runner.gpus.fitting import PREFILL, changed, fit
+from gvm_stream.runner.gpus.fitting import PREFILL, RECOMPUTE, Keys, changed, faster_with_adapter, fit, native_dtype
 from gvm_stream.runner.gpus.placement import names_of, place, shortage
 from gvm_stream.runner.gpus.reward_models import DEVICE, fit_with_reward_models
-from gvm_stream.runner.gpus.timing import running_rollouts, shares_gpus
+from gvm_stream.runner.gpus.timing import BatchSeconds, running_rollouts, shares_gpus
 from gvm_stream.runner.setup.draft import Draft
 from gvm_stream.sizing.memory_needs import shape_of
 
 REASONS = {
     "model.dtype": "nothing fits in float32",
-    "producer.engine": "the run needs bfloat16, which vLLM refuses on this GPU and torch emulates",
+    "producer.engine": "on this GPU, vLLM has no room or no kernels for the model in its type",
     "learner.lora_rank": "training all weights does not fit, so an adapter is trained (LoRA)",
     "model.quantization": "the whole weights do not fit under the adapter, and are rounded to 4 bits (QLoRA)",
     "learner.optimizer": "AdamW's moments do not fit in float32",
-    "learner.gradient_checkpointing": "all activations do not fit",
+    RECOMPUTE: "all activations fit only in slower passes, or not at all",
     "learner.offload_activations": "the inputs of the layers do not fit, and wait in main memory",
     "learner.offload_state": "weights and optimiser do not fit, and stay in main memory",
     "learner.micro_batch_tokens": "larger passes do not fit",
@@ -31,12 +32,23 @@ REASONS = {
 }
 
 
+def as_fitted(draft: Draft, gpus: Sequence[Gpu], keys: Keys) -> Config:
+    """Return the configuration that fitting would give, if the draft had these keys."""
+    config = changed(draft.config(), keys)
+    return changed(config, fit(config, shape_of(config.model.source), gpus, total_memory(), draft.fixed) or {})
+
+
+def fitted_batch_seconds(draft: Draft, gpus: Sequence[Gpu], keys: Keys) -> float:
+    """Return the calculated time of a batch, if the run were fitted with these keys."""
+    config = as_fitted(draft, gpus, keys)
+    return BatchSeconds.of(config, shape_of(config.model.source), gpus[0], shared=shares_gpus(config, len(gpus))).total
+
+
 def rollouts_in_engines(draft: Draft, gpus: Sequence[Gpu], response: float, *, full: bool) -> float:
     """Return the number of rollouts of this mean length that all engines generate at a time, if the run were fitted
     as it is, or for engines that are always `full`."""
-    config = changed(draft.config(), {"allocation.prompts_per_step": 1 << 20} if full else {})
+    config = as_fitted(draft, gpus, {"allocation.prompts_per_step": 1 << 20} if full else {})
     shape = shape_of(config.model.source)
-    config = changed(config, fit(config, shape, gpus, total_memory(), draft.fixed) or {})
     shared = shares_gpus(config, len(gpus))
     return config.run.producers * running_rollouts(config, shape, gpus[0], shared=shared, response=response)
 
@@ -58,11 +70,19 @@ def fit_to_gpus(draft: Draft, gpus: Sequence[Gpu]) -> None:
     ):
         choose("producer.engine", "transformers", "vLLM's wheels lack this GPU, and torch must be one for CUDA 12.6")
     if old := oldest.capability < BFLOAT16 and "model.dtype" not in draft:
-        draft.decide("model.dtype", "float32", "")
+        draft.decide("model.dtype", native_dtype(draft.config(), gpus), "")
+    learner = draft.config().learner
+    if RECOMPUTE not in draft.fixed and learner.device.startswith("cuda") and not learner.offload_activations:
+        draft.revise(RECOMPUTE, False, "all activations fit, so no layer is computed twice")
     config = draft.config()
-    keys = fit_with_reward_models(config, shape_of(config.model.source), gpus, total_memory(), draft.fixed)
+    shape, reasons = shape_of(config.model.source), dict(REASONS)
+    keys = fit_with_reward_models(config, shape, gpus, total_memory(), draft.fixed)
+    if keys is not None and len(gpus) == 1 and DEVICE not in keys:
+        if faster := faster_with_adapter(config, keys, shape, gpus[0], total_memory(), draft.fixed):
+            keys = faster
+            reasons["learner.lora_rank"] = "all weights fit only in a much slower run, so an adapter is trained (LoRA)"
     if old and "model.dtype" not in (keys or {}):
-        choose("model.dtype", "float32", f"compute capability {oldest.capability} has no bfloat16")
+        choose("model.dtype", config.model.dtype, f"compute capability {oldest.capability} has no bfloat16")
     if keys is None:
         place(config, gpus)  # which lets pass what may just fit
         if problem := shortage(config, gpus):
@@ -72,7 +92,7 @@ def fit_to_gpus(draft: Draft, gpus: Sequence[Gpu]) -> None:
         choose(DEVICE, device, "a GPU has room for the reward models")
     for key in filter(keys.__contains__, REASONS):
         for_adapter = key == "producer.engine" and changed(config, keys).sends_adapters
-        choose(key, keys[key], "vLLM has no kernels or no room for the adapter here" if for_adapter else REASONS[key])
+        choose(key, keys[key], "vLLM has no kernels or no room for the adapter here" if for_adapter else reasons[key])
     config = draft.config()
     if config.learner.offload_state:
         threads = max(1, (int(usable_cpus()) - config.run.producers) // (config.learner.ranks or 1))
