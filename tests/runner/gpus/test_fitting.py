@@ -13,8 +13,9 @@ from gvm_stream.config import step_budget
 from gvm_stream.config.file import load_config
 from gvm_stream.errors import ConfigError
 from gvm_stream.runner.gpus.assignment import OFFLOADING_SHARE
+from gvm_stream.runner.gpus.fitting import changed
 from gvm_stream.runner.gpus.placement import division_advice, place, shortage
-from gvm_stream.runner.gpus.timing import sampling_seconds, training_seconds
+from gvm_stream.runner.gpus.timing import BatchSeconds
 from gvm_stream.sizing.memory_needs import cache_bytes, cache_rows, engine_bytes, learner_memory, main_memory_bytes
 from tests.support import ROOT
 from tests.support.described_cards import CARDS, ENGINES, PAGE, QWEN, drafted, machine, table
@@ -30,7 +31,8 @@ def advised(text):
 
 
 def seconds(config, size, gpu, ranks, producers):
-    return max(training_seconds(config, QWEN[size], gpu, ranks), sampling_seconds(config, QWEN[size], gpu, producers))
+    divided = changed(config, {"learner.ranks": ranks, "run.producers": producers})
+    return BatchSeconds.of(divided, QWEN[size], gpu).total
 
 
 @pytest.mark.parametrize(("name", "size", "engine"), list(product(CARDS, QWEN, ENGINES)))
