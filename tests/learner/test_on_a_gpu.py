@@ -145,7 +145,9 @@ def test_a_thread_that_stalls_after_a_save_holds_no_copy_during_the_next(qwen, t
     assert peak_bytes_of_main_memory(qwen, tmp_path) <= 14.2
 
 
-@pytest.mark.parametrize(("capability", "dtype"), [(T4, "float32"), (T4, "bfloat16"), (T4, "float16"), ((8, 0), "float32")])
+@pytest.mark.parametrize(
+    ("capability", "dtype"), [(T4, "float32"), (T4, "bfloat16"), (T4, "float16"), ((8, 0), "float32")]
+)
 def test_attention_keeps_a_fused_kernel_where_flash_attention_is_unavailable(qwen, capability, dtype, monkeypatch):
     def change():
         with emulated_cuda(capability=capability) as device:
