@@ -62,6 +62,8 @@ step() { # NAME COMMAND...
     printf '== %s: %s\n' "$name" "$*"
     "$@" >"$folder/$name.out" 2>"$folder/$name.log"
     status=$?
+    # A run goes on without a fast path that fails its check. Here that is a failure.
+    if grep -rsh "turned off" "$folder/$name.out" "$folder/$name/logs" >>"$folder/$name.log"; then status=1; fi
     echo "$status $((SECONDS - started))" >"$folder/$name.status"
     echo "   status $status after $((SECONDS - started)) s"
     ((status == 0)) || { failed=1 && tail -n 5 "$folder/$name.log"; }
@@ -105,6 +107,7 @@ for size in "${sizes[@]}"; do
     step "learner-$size" "$python" -m benchmarks.gpu.learner --json --size "$size" "${learner[@]}"
 done
 step producer "$python" -m benchmarks.gpu.producer --json "${producer[@]}"
+step host-time "$python" -m benchmarks.speed.host_time --json
 step weights "$python" -m benchmarks.gpu.weights --json "${weights[@]}"
 step training "${gvm[@]}" run "$config" --run.dir="$folder/training" "${training[@]}"
 
@@ -117,10 +120,25 @@ step qlora "${gvm[@]}" run "$config" --run.dir="$folder/qlora" "${short[@]}" "${
     --producer.engine_options='{}' --producer.engine=transformers --producer.slots=32
 step qlora-resume "${gvm[@]}" run "$folder/qlora" --plain --run.steps=6 --learner.ranks=$((gpus > 1 ? 2 : 1))
 step qlora-export "${gvm[@]}" export "$folder/qlora" "$folder/qlora-exported"
-if [[ $dtype == bfloat16 ]]; then # vLLM has 4 bits with no other type
+if [[ $dtype != float32 ]]; then # vLLM has no 4 bits with that type
     step qlora-vllm "${gvm[@]}" run "$config" --run.dir="$folder/qlora-vllm" "${short[@]}" "${qlora[@]}" --producer.engine=vllm
 fi
 step adamw-8bit "${gvm[@]}" run "$config" --run.dir="$folder/adamw-8bit" "${short[@]}" --learner.optimizer=adamw_8bit
+half=("${short[@]}" --model.dtype=float16)
+step float16 "${gvm[@]}" run "$config" --run.dir="$folder/float16" "${half[@]}"
+step float16-resume "${gvm[@]}" run "$folder/float16" --plain --run.steps=6
+step float16-adapter "${gvm[@]}" run "$config" --run.dir="$folder/float16-adapter" "${half[@]}" "${lora[@]}" \
+    --producer.weights=adapter
+step overflow "${gvm[@]}" run "$config" --run.dir="$folder/overflow" "${half[@]}" \
+    --run.methods='["tests/support/steep_loss.py:SteepLoss"]'
+step overflow-repeated grep "computed again with the loss scale" "$folder/overflow/logs/learner.log"
+step recomputed "${gvm[@]}" run "$config" --run.dir="$folder/recomputed" "${short[@]}" --learner.gradient_checkpointing=true
+step kept "${gvm[@]}" run "$config" --run.dir="$folder/kept" "${short[@]}" --learner.gradient_checkpointing=false \
+    --learner.micro_batch_tokens=2048
+for overlaps in true false; do # their times of generation tell what asynchronous scheduling saves
+    step "async-$overlaps" "${gvm[@]}" run "$config" --run.dir="$folder/async-$overlaps" "${short[@]}" --run.steps=8 \
+        --producer.engine=vllm --producer.kv_policy=keep --producer.engine_options.async_scheduling="$overlaps"
+done
 step top-p "${gvm[@]}" run "$config" --run.dir="$folder/top-p" "${short[@]}" --sampling.top_p=0.9
 step carry-over "${gvm[@]}" run "$config" --run.dir="$folder/carry-over" "${short[@]}" --run.steps=12 \
     --allocation.carry_over=true --allocation.max_lag=4 --eval.every_steps=4 --learner.publish_every=2 \

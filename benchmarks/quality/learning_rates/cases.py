@@ -6,8 +6,7 @@ from collections.abc import Iterator, Mapping
 from statistics import fmean
 from typing import Any, NamedTuple
 
-from benchmarks.quality.long_races.gpu_keys import chosen
-from benchmarks.quality.long_races.trial import GRPO, SEEDS, UNTUNED, Trial
+from benchmarks.quality.long_races.trial import GRPO, LORA_AND_LAG, SEEDS, UNTUNED, Trial
 
 PROOF_SEEDS = SEEDS[:3]
 SCHEDULE = 'learner.schedule="linear" learner.warmup_steps=10'
@@ -60,8 +59,8 @@ def _both(name: str, task: str, tokens: int, rates: tuple[float, float], arm: st
 
 CASES = {
     **_both("noisy", "noisy", 250_000, (2e-4, 4e-4)),
-    **_both("noisy, 1 GPU", "noisy", 250_000, (1e-3, 2e-3), chosen()),
-    **_both("noisy_dead, 1 GPU", "noisy_dead", 250_000, (1e-3, 2e-3), chosen()),
+    **_both("noisy, LoRA, lag 6", "noisy", 250_000, (1e-3, 2e-3), LORA_AND_LAG),
+    **_both("noisy_dead, LoRA, lag 6", "noisy_dead", 250_000, (1e-3, 2e-3), LORA_AND_LAG),
     **_both("arithmetic", "arithmetic", 170_000, (2e-4, 4e-4)),
     **_both("spans", "spans", 25_000, (3e-5, 3e-5)),
 }

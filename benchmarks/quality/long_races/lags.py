@@ -7,11 +7,12 @@ python -m benchmarks.quality.long_races.lags --table KEEP/results.jsonl
 from __future__ import annotations
 
 import argparse
+import math
 from pathlib import Path
 from typing import NamedTuple
 
 from benchmarks.gpu.batch_seconds import readme_run
-from benchmarks.quality.long_races.results import interval, lead, mean, read
+from benchmarks.quality.long_races.results import Arms, Runs, interval, lead, mean, read
 from benchmarks.quality.long_races.table import markdown
 from benchmarks.quality.long_races.trial import UNTUNED, Trial
 
@@ -31,7 +32,7 @@ class Arm(NamedTuple):
     lag: int
     publish_every: int
     batches: int
-    """As many as take about the same calculated time in all arms."""
+    """As many as take about the same calculated time as in the other arms."""
     limited: bool = True
 
     @property
@@ -43,6 +44,9 @@ class Arm(NamedTuple):
         words = [UNTUNED, f"run.steps={self.batches}", *self.timing, AS_ON_A_GPU]
         return " ".join(words if self.limited else [*words, RATE_OF_LAG_1])
 
+    def runs(self, found: Arms) -> Runs:
+        return found[TASK, "proof", 0, self.line]
+
     def seconds(self) -> float:
         return self.batches * readme_run(CARD, 1, *self.timing).seconds
 
@@ -53,18 +57,29 @@ ARMS = (
     Arm(lag=4, publish_every=2, batches=34),
     Arm(lag=8, publish_every=3, batches=36),
     Arm(lag=8, publish_every=3, batches=36, limited=False),
+    Arm(lag=1, publish_every=1, batches=14),
 )
+FIRST, HALF = ARMS[0], ARMS[-1]
+"""The second tells what accuracy a batch is worth."""
 
 
 def trials() -> list[Trial]:
     return [Trial(TASK, SEEDS[0], 0, "start"), *(Trial(TASK, seed, 0, arm.line) for seed in SEEDS for arm in ARMS)]
 
 
+def batches_needed(arm: Arm, found: Arms) -> float:
+    """Return the arm's batches over those that give its accuracy at a lag of 1, where accuracy is taken to rise with
+    the logarithm of their number."""
+    own, first, half = (mean(one.runs(found), "greedy") for one in (arm, FIRST, HALF))
+    halvings = (first - own) / (first - half)
+    return arm.batches / FIRST.batches * math.pow(FIRST.batches / HALF.batches, halvings)
+
+
 def table(results: Path) -> str:
     found, rows = read(results), []
-    first = found[TASK, "proof", 0, ARMS[0].line]
+    first = FIRST.runs(found)
     for arm in ARMS:
-        runs = found[TASK, "proof", 0, arm.line]
+        runs = arm.runs(found)
         rows.append(
             [
                 str(arm.lag),
@@ -75,10 +90,11 @@ def table(results: Path) -> str:
                 f"{mean(runs, 'sampler_kl'):.4f}",
                 interval([run["greedy"] for run in runs.values()]),
                 "" if runs is first else lead(runs, first),
+                f"{batches_needed(arm, found):.1f}",
             ]
         )
     header = "Lag", "Learning rate", "Batches", "Seconds, calculated", "Mean lag", "KL to the sampler", "Greedy", "Lead"
-    return markdown(header, rows)
+    return markdown((*header, "Batches needed"), rows)
 
 
 def main() -> None:

@@ -11,8 +11,6 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from benchmarks.quality.long_races.gpu_keys import chosen
-from benchmarks.quality.long_races.gpu_seconds import rates
 from benchmarks.quality.long_races.results import (
     Arms,
     Runs,
@@ -25,7 +23,7 @@ from benchmarks.quality.long_races.results import (
     with_checkpoints,
 )
 from benchmarks.quality.long_races.table import GPU, markdown, on_gpu, ratio
-from benchmarks.quality.long_races.trial import GRPO, UNTUNED, Trial
+from benchmarks.quality.long_races.trial import GRPO, LORA_AND_LAG, UNTUNED, Trial
 
 COSTS = {"tokens": "Tokens", "seconds": "CPU time", "gpu_seconds": "Calculated GPU time"}
 CURVE = "learner.checkpoint_every=11 learner.keep_checkpoints=0"
@@ -68,18 +66,18 @@ INSTRUCTIONS = Race(
 
 def races() -> list[Race]:
     """A tiny model's learner waits for its engine, so its default subsamples only if it is given a GPU's costs."""
-    as_on_gpu = f"allocation.options.training_cost={rates()['trained_tokens'] / rates()['tokens']:.1f}"
+    as_on_gpu = "allocation.options.training_cost=2.1"
 
     def at(keys: str, *thousands: int) -> list[Arm]:
         return [(1000 * budget, keys) for budget in thousands]
 
-    one_gpu, trl, noisy = chosen(), TRL.format(BEST_RATE), {"default": at(UNTUNED, 125, 250)}
-    dead = {"default": at(one_gpu, 250), ON_GPU: at(f"{one_gpu} {as_on_gpu}", 125, 250)}
+    lagged, trl, noisy = LORA_AND_LAG, TRL.format(BEST_RATE), {"default": at(UNTUNED, 125, 250)}
+    dead = {"default": at(lagged, 250), ON_GPU: at(f"{lagged} {as_on_gpu}", 125, 250)}
     inside = {"allocator inside TRL": at(f'{trl} allocation="adaptive"', 250, 480)}
     return [
         INSTRUCTIONS,
         Race("noisy", "GRPO", (250_000, f"{UNTUNED} {GRPO}"), noisy | {ON_GPU: at(f"{UNTUNED} {as_on_gpu}", 125, 250)}),
-        Race("noisy_dead", "GRPO", (250_000, f"{one_gpu} {GRPO}"), dead),
+        Race("noisy_dead", "GRPO", (250_000, f"{lagged} {GRPO}"), dead),
         Race("noisy", "TRL", (0, trl), noisy | inside),
     ]
 

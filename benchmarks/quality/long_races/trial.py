@@ -12,6 +12,12 @@ FIRST_PROOF_SEED = 100
 SEEDS = range(201, 206)
 UNTUNED, CONTROL = "train", "control"
 TRAINERS = UNTUNED, CONTROL, "trl", "start"
+LORA_AND_LAG = (
+    f'{UNTUNED} model.dtype="bfloat16" learner.lora_rank=16 allocation.max_lag=6 learner.publish_every=1 '
+    'allocation.carry_over=true producer.kv_policy="keep" producer.slots=512'
+)
+"""The untuned call as for a large model, with a long lag. There are slots for eight batches, so that rollouts get as
+old as they may."""
 GRPO = 'run.recipe="grpo" learner.kl_coefficient=0'
 
 

@@ -48,7 +48,7 @@ class Speeds(NamedTuple):
 
 class EngineRates(NamedTuple):
     step: float
-    """Seconds of a decoding step, whatever its size."""
+    """Seconds for which a decoding step holds the GPU, whatever its size."""
     generated_token: float
     cached_token: float
     """Seconds that a step takes longer for each token in the key-value cache."""
@@ -66,15 +66,16 @@ class EngineRates(NamedTuple):
         operations, memory, _ = (devices * speed for speed in Speeds.of(gpu, config.model.dtype))
         attention_operations = devices * Speeds.of(gpu).operations  # on a T4, it uses no tensor cores
         launch = DECODE_S.get(engine, DECODE_S["vllm"])
+        gpu_waits = engine == "transformers"  # vLLM starts a step while the GPU computes the one before
         product = 2 * _multiplied(shape) / operations
         return cls(
-            step=launch + _multiplied(shape) * DTYPE_BYTES[config.model.dtype] / memory,
+            step=(launch if gpu_waits else 0.0) + _multiplied(shape) * DTYPE_BYTES[config.model.dtype] / memory,
             generated_token=product + SAMPLER_TRAFFIC * shape.vocabulary / memory,
             cached_token=cache_bytes(config, shape, 1) / memory,
             prefilled_token=product,
             attention=2 * shape.layers * shape.hidden / attention_operations,
             host_step=launch,
-            host_token=0.0 if engine == "transformers" else HOST_TOKEN_S,
+            host_token=0.0 if gpu_waits else HOST_TOKEN_S,
         )
 
 

@@ -119,7 +119,7 @@ def engine_seconds(
 
 
 def batch_seconds(config: Config, training: float, sampling: float) -> float:
-    """Return the time of a batch from those of its two sides on devices of their own. They overlap if there is a lag."""
+    """Return the time of a batch from those of its two sides, on devices of their own. With a lag, they overlap."""
     return max(training, sampling) if config.allocation.max_lag else training + sampling
 
 
