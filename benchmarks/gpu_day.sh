@@ -63,7 +63,7 @@ step() { # NAME COMMAND...
     "$@" >"$folder/$name.out" 2>"$folder/$name.log"
     status=$?
     # A run goes on without a fast path that fails its check. Here that is a failure.
-    if grep -rsh "turned off" "$folder/$name.out" "$folder/$name/logs" >>"$folder/$name.log"; then status=1; fi
+    if grep -rsh "the learner has turned off" "$folder/$name.out" "$folder/$name/logs" >>"$folder/$name.log"; then status=1; fi
     echo "$status $((SECONDS - started))" >"$folder/$name.status"
     echo "   status $status after $((SECONDS - started)) s"
     ((status == 0)) || { failed=1 && tail -n 5 "$folder/$name.log"; }

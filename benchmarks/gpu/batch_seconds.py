@@ -56,7 +56,9 @@ def table(*given: str) -> str:
     for card, count in MACHINES:
         run = readme_run(card, count, *given)
         times = (f"{seconds:.1f}" for seconds in (run.training, run.engine.gpu, run.engine.host, run.seconds))
-        rows.append([f"{count} x {card}", choices(run.config, count), f"{step_budget(run.config.allocation):g}", *times])
+        rows.append(
+            [f"{count} x {card}", choices(run.config, count), f"{step_budget(run.config.allocation):g}", *times]
+        )
     return markdown(("GPUs", "Choices", "Rollouts", "Training", "Sampling", "The engine's host", "Batch"), rows)
 
 

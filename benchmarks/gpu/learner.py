@@ -1,6 +1,6 @@
 """What training costs on a GPU: tokens/s, model FLOP/s and their share of the chip's, peak memory, cost of energies.
 
-A step is what the learner computes of one: log-probs and policy gradient of ragged micro-batches under bfloat16
+A step is what the learner computes of one: log-probs and policy gradient of ragged micro-batches under 16-bit
 autocast with float32 masters, clipping, AdamW. The model is a Llama of random weights, the completions are random
 tokens of log-normal lengths, so nothing is downloaded; torch, transformers and msgspec are all it needs. Measured
 without and with `learner.gradient_checkpointing`. `attention` names the kernels that torch chose: fused ones are called
@@ -15,6 +15,7 @@ import resource
 import statistics
 import time
 from collections.abc import Callable
+from functools import cache
 from typing import Any
 
 import numpy as np
@@ -26,6 +27,7 @@ from transformers import LlamaConfig, LlamaForCausalLM
 
 from benchmarks.common.report import finish, machine, parser, say
 from gvm_stream.estimators.losses import PolicyGradient, Responses
+from gvm_stream.gpu_info import automatic_dtype
 from gvm_stream.learner.model import checkpoint_layers
 from gvm_stream.learner.passes import PassPlanner
 from gvm_stream.models.forward import response_logprobs, response_states
@@ -43,6 +45,12 @@ SIZES = {
 PEAK_TFLOPS = {"H200": 989, "H100": 989, "A100": 312, "L40S": 362, "B200": 2250}
 PEAK_TFLOPS |= {"RTX 4090": 165, "RTX 3090": 71, "L40": 181, "L4": 121}
 """Dense bfloat16, as NVIDIA states it; with sums in float32; by the first part of the device's name that fits."""
+
+
+@cache
+def low_dtype() -> torch.dtype:
+    """Return the type of 16 bits in which this machine's GPUs train."""
+    return torch.float16 if automatic_dtype("cuda") == "float16" else torch.bfloat16
 
 
 def make_model(size: str, device: str) -> LlamaForCausalLM:
@@ -83,7 +91,7 @@ def passes_of(rows: list[Sample], max_tokens: int, device: str) -> list[MicroBat
 
 def train_step(model: LlamaForCausalLM, optimizer: torch.optim.Optimizer, batch: list[MicroBatch], device: str) -> None:
     for m in batch:
-        with torch.autocast(device, torch.bfloat16):
+        with torch.autocast(device, low_dtype()):
             logprobs = response_logprobs(model, m, 1.0)
         r = Responses.of(logprobs, m.logprobs, m.mask, m.advantages, torch.zeros_like(m.advantages))
         terms = PolicyGradient().terms(r) * m.loss_weights
@@ -146,8 +154,8 @@ def measure(
         torch.cuda.reset_peak_memory_stats()
     step = seconds(device, steps, lambda: train_step(model, optimizer, batch, device))
     peak = peak_gb(device)
-    with torch.no_grad(), torch.autocast(device, torch.bfloat16):
-        states = [response_states(model, m).to(torch.bfloat16) for m in batch]
+    with torch.no_grad(), torch.autocast(device, low_dtype()):
+        states = [response_states(model, m).to(low_dtype()) for m in batch]
 
     def energies() -> None:
         for m, hidden in zip(batch, states, strict=True):

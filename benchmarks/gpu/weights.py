@@ -1,7 +1,7 @@
 """How long a vLLM stands still for new weights, from the learner's GPU by NCCL and from the learner's file.
 
 Needs vLLM, and two GPUs for NCCL: the sender is on the first, vLLM on the second. The model is from `learner.py`,
-with random weights in bfloat16; its versions differ in every tensor. After every update the canary's log-probs are
+with random weights in 16 bits; its versions differ in every tensor. After every update the canary's log-probs are
 compared with those of a plain forward pass, as a producer does. `--ways file` needs one GPU, or with `--size tiny`
 none.
 
@@ -23,9 +23,10 @@ import msgspec
 import torch
 
 from benchmarks.common.report import finish, free_address, machine, parser, say
-from benchmarks.gpu.learner import SIZES, make_model
+from benchmarks.gpu.learner import SIZES, low_dtype, make_model
 from gvm_stream.config import StreamSection
 from gvm_stream.learner.publisher import canary_of
+from gvm_stream.models.precision import dtype_name
 from gvm_stream.producers.engine_thread import difference_from
 from gvm_stream.producers.engines.vllm import environment
 from gvm_stream.weights.causal_lm import expected_shapes
@@ -41,7 +42,7 @@ GPUS = os.environ.get("CUDA_VISIBLE_DEVICES", "0,1").split(",")
 def published(model_path: Path, size: str, folder: Path, count: int) -> list[WeightsInfo]:
     """Saves the model, too."""
     model = make_model(size, "cpu")
-    torch.nn.Module.to(model, torch.bfloat16)  # in place; the override of transformers is not typed
+    torch.nn.Module.to(model, low_dtype())  # in place; the override of transformers is not typed
     model.save_pretrained(model_path)
     infos = []
     for version in range(count):
@@ -80,8 +81,9 @@ def measure(way: Way, model_path: Path, folder: Path, infos: Sequence[WeightsInf
     try:
         options = {"gpu_memory_utilization": 0.5} if torch.cuda.is_available() else {"kv_cache_memory_bytes": 1 << 28}
         shapes = expected_shapes(str(model_path))
+        dtype = dtype_name(low_dtype())
         llm = start_vllm(
-            str(model_path), slots=8, max_length=MAX_LENGTH, dtype="bfloat16", seed=0, options=options, weights=way
+            str(model_path), slots=8, max_length=MAX_LENGTH, dtype=dtype, seed=0, options=options, weights=way
         )
         pull = nccl_weights(llm, stream, "benchmark", shapes).pull if way == "nccl" else None
         engine = VllmEngine(

@@ -1,8 +1,8 @@
 """A quick task for long runs: a tiny model has to recall the number that belongs to a key.
 
-After its warm-up, the model usually gives a wrong number for a live key, and the right one only now and then. These pass
-rates span two orders of magnitude, so greedy accuracy still rises after 64 rollouts a prompt. As in `noisy`, a random
-word comes first, so that most of a response's entropy has no bearing on its reward.
+After its warm-up, the model usually gives a wrong number for a live key, and the right one only now and then. These
+pass rates span two orders of magnitude, so greedy accuracy still rises after 64 rollouts a prompt. As in `noisy`, a
+random word comes first, so that most of a response's entropy has no bearing on its reward.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from benchmarks.quality.long_races.noisy import LETTERS
 from examples.arithmetic import chains, make
 
 LIVE, SOLVED, HOPELESS = 80, 70, 50
-"""Numbers of keys. A solved key always gets the right number, and a hopeless one has a gold answer that is no number."""
+"""Numbers of keys. A solved key always gets the right number, and a hopeless one has no number as its answer."""
 PASS_RATES = 0.004, 0.4
 """The lowest and the highest share of right demonstrations for a live key."""
 WARM_UP_STEPS = 900

@@ -24,7 +24,7 @@ MARGIN = 4 / 3
 """Factor on those places for weight updates, and for evaluations, during which engines keep older weights."""
 USUAL_LAG, MAX_LAG = 4, 8
 """The lag that the batch is sized for, and the largest of all: prime-rl's default."""
-LAG_COST = 0.5
+LAG_COST = 0.3
 """Power of the lag with which the number of batches for the same accuracy grows (docs/results.md)."""
 MAX_ROLLOUTS, MAX_CLUSTER_ROLLOUTS = 2048, 4096
 """Largest number of rollouts to which a batch grows with the engines, and for long responses on over eight GPUs."""

@@ -78,7 +78,8 @@ def fit_to_gpus(draft: Draft, gpus: Sequence[Gpu]) -> None:
     shape, reasons = shape_of(config.model.source), dict(REASONS)
     keys = fit_with_reward_models(config, shape, gpus, total_memory(), draft.fixed)
     if keys is not None and len(gpus) == 1 and DEVICE not in keys:
-        if faster := faster_with_adapter(config, keys, shape, gpus[0], total_memory(), draft.fixed):
+        faster = faster_with_adapter(config, keys, shape, gpus[0], total_memory(), draft.fixed)
+        if faster is not None:
             keys = faster
             reasons["learner.lora_rank"] = "all weights fit only in a much slower run, so an adapter is trained (LoRA)"
     if old and "model.dtype" not in (keys or {}):

@@ -29,7 +29,7 @@ gvm_stream.train("{EXAMPLE}/model", "{EXAMPLE}/heldout.jsonl", reward="math", re
     output_dir="run", prompts_per_step=24, mini_batches=2, max_tokens=48,
     config={{"eval.prompts": 8, "metrics.port": 0, "stream.address": "{free_address()}"}})"""
     said = python(tmp_path, "-c", call, fork=True, **environment(tmp_path, CARDS["T4"][0]))
-    assert 'For 1 x Tesla T4 (15 GiB): model.dtype = "float32"' in said
+    assert 'For 1 x Tesla T4 (15 GiB): model.dtype = "float16"' in said
     assert "GPU 0 (Tesla T4): learner, producer-0" in said
     assert report(tmp_path)["policy_versions"] == 3
     assert all(step["stats"]["gpu_memory"] for step in report(tmp_path)["history"]["steps"])
