@@ -24,8 +24,8 @@ MARGIN = 4 / 3
 """Factor on those places for weight updates, and for evaluations, during which engines keep older weights."""
 USUAL_LAG, MAX_LAG = 4, 8
 """The lag that the batch is sized for, and the largest of all: prime-rl's default."""
-LAG_COST = 0.3
-"""Power of the lag with which the number of batches for the same accuracy grows (docs/results.md)."""
+LAG_COST = 0.15
+"""Share of further batches that the same accuracy takes, for each batch of lag beyond the first (docs/results.md)."""
 MAX_ROLLOUTS, MAX_CLUSTER_ROLLOUTS = 2048, 4096
 """Largest number of rollouts to which a batch grows with the engines, and for long responses on over eight GPUs."""
 MIN_EPOCH = 8
@@ -64,7 +64,7 @@ def decide_pipeline(draft: Draft, gpus: Sequence[Gpu], prompts: int) -> None:
 
 def learning_time(batch_s: float, lag: int) -> float:
     """Return the seconds in which a run with this lag learns as much as one batch teaches at a lag of 1."""
-    return batch_s * math.pow(lag, LAG_COST)
+    return batch_s * (1 + LAG_COST * (lag - 1))
 
 
 def _decide_lag(draft: Draft, gpus: Sequence[Gpu]) -> None:
