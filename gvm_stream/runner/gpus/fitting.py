@@ -57,8 +57,8 @@ def faster_with_adapter(
     adapter: Keys = {"learner.lora_rank": LORA_RANK}
     if (sizes := _fastest(changed(config, adapter), shape, [gpu], memory, fixed)) is None:
         return None
-    with_whole = BatchSeconds.of(whole, shape, gpu, shared=True).working
-    with_adapter = BatchSeconds.of(changed(config, adapter | sizes), shape, gpu, shared=True).working
+    with_whole = BatchSeconds.of(whole, shape, gpu, shared=True).total
+    with_adapter = BatchSeconds.of(changed(config, adapter | sizes), shape, gpu, shared=True).total
     return adapter | sizes if with_whole > WORTH_AN_ADAPTER * with_adapter else None
 
 
@@ -222,4 +222,4 @@ def _sides(config: Config, shape: Shape, gpu: Gpu) -> tuple[float, float]:
 
 def _preference(keys: Keys, config: Config, shape: Shape, gpu: Gpu, *, shared: bool) -> tuple[float, float]:
     seconds = BatchSeconds.of(config, shape, gpu, shared=shared)
-    return seconds.working * WORTH_A_KEY ** len(keys), seconds.training + seconds.sampling
+    return seconds.total * WORTH_A_KEY ** len(keys), seconds.training + seconds.sampling

@@ -50,8 +50,6 @@ class EngineSeconds(NamedTuple):
 
     gpu: float
     host: float
-    span: float
-    """Steps from the batch's first token to its last, over the steps that it has for itself."""
 
     @property
     def total(self) -> float:
@@ -60,26 +58,21 @@ class EngineSeconds(NamedTuple):
 
 
 class BatchSeconds(NamedTuple):
-    """The times of a batch, without its weight update."""
+    """The times of the two sides, and that of the batch without its weight update."""
 
     training: float
     sampling: float
-    working: float
-    """Time of the two sides together."""
     total: float
-    """The same, or more if the GPUs wait for the longest response."""
 
     @classmethod
     def of(cls, config: Config, shape: Shape, gpu: Gpu, *, shared: bool = False, response: float = 0.0) -> BatchSeconds:
         """`shared` says that learner and engines take turns on the same GPUs."""
         training = training_seconds(config, shape, gpu, config.learner.ranks or 1, response=response)
         engine = engine_seconds(config, shape, gpu, config.run.producers, shared=shared, response=response)
-        working = batch_seconds(config, training, engine.total)
+        total = batch_seconds(config, training, engine.total)
         if shared:
-            working = max(working, training + engine.gpu)
-        # A batch is sampled and trained on within the time of `max_lag` + 1 batches.
-        within_lag = (engine.span * engine.total + training) / (1 + config.allocation.max_lag)
-        return cls(training, engine.total, working, total=max(working, within_lag))
+            total = max(total, training + engine.gpu)
+        return cls(training, engine.total, total)
 
 
 def trained_share(config: Config) -> float:
@@ -116,16 +109,13 @@ def engine_seconds(
     rates, lengths = EngineRates.of(config, shape, gpu), _Lengths.of(config, response)
     prompt, response = lengths
     rollouts = step_budget(config.allocation) / producers
-    running = running_rollouts(config, shape, gpu, shared=shared, response=response)
-    full_steps, longest, lag = rollouts * response / running, config.sampling.max_tokens, config.allocation.max_lag
-    steps = max(full_steps, longest / max(1, lag))  # the longest response runs beside so many batches
-    waiting = full_steps if rollouts > running else 0.0  # the steps before the last rollout has a slot
+    longest = config.sampling.max_tokens / max(1, config.allocation.max_lag)  # it runs beside so many batches
+    steps = max(longest, rollouts * response / running_rollouts(config, shape, gpu, shared=shared, response=response))
     token = rates.generated_token + lengths.context * rates.cached_token
     on_gpu = steps * rates.step + rollouts * (prompt * rates.prefilled_token + response * token)
     if config.sends_adapters:
         on_gpu *= 1 + ADAPTER_SLOWDOWN
-    on_host = steps * rates.host_step + rollouts * response * rates.host_token
-    return EngineSeconds(gpu=on_gpu, host=on_host, span=(waiting + longest) / steps if lag else 1.0)
+    return EngineSeconds(gpu=on_gpu, host=steps * rates.host_step + rollouts * response * rates.host_token)
 
 
 def batch_seconds(config: Config, training: float, sampling: float) -> float:

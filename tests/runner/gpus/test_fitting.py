@@ -32,7 +32,7 @@ def advised(text):
 
 def seconds(config, size, gpu, ranks, producers):
     divided = changed(config, {"learner.ranks": ranks, "run.producers": producers})
-    return BatchSeconds.of(divided, QWEN[size], gpu).working
+    return BatchSeconds.of(divided, QWEN[size], gpu).total
 
 
 @pytest.mark.parametrize(("name", "size", "engine"), list(product(CARDS, QWEN, ENGINES)))
