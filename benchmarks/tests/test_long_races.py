@@ -9,13 +9,15 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from benchmarks.quality.long_races import curves, noisy, own_gain, precision, savings
+from benchmarks.gpu import batch_seconds
+from benchmarks.quality.long_races import curves, lags, noisy, own_gain, precision, recall, savings
 from benchmarks.quality.long_races.control import keys_of_control, verdicts
 from benchmarks.quality.long_races.gpu_seconds import rates
 from benchmarks.quality.long_races.results import read, saving, with_checkpoints
 from benchmarks.quality.long_races.table import ratio
 from benchmarks.quality.long_races.tasks import TASKS
 from benchmarks.quality.long_races.trial import Trial
+from gvm_stream.runner.setup.batch_and_lag import learning_time
 
 ROOT = Path(__file__).parents[2]
 RACES = ROOT / "benchmarks/results/savings.jsonl"
@@ -81,6 +83,31 @@ def test_the_manual_has_the_recorded_race_against_the_control():
     assert [json.loads(line)["trial"] for line in recorded.read_text().splitlines()] == [*map(str, own_gain.trials())]
     assert f"\n\n{own_gain.headline(recorded)}\n\n" in MANUAL
     assert f"\n\n{own_gain.table(recorded)}\n\n" in MANUAL
+
+
+def test_the_manual_has_the_recorded_race_of_lags_whose_arms_take_equal_time():
+    recorded = RACES.with_name("lags.jsonl")
+    assert [json.loads(line)["trial"] for line in recorded.read_text().splitlines()] == [*map(str, lags.trials())]
+    assert f"\n\n{lags.table(recorded)}\n\n" in MANUAL
+    seconds = [arm.seconds() for arm in lags.ARMS if arm is not lags.HALF]
+    assert max(seconds) < 1.06 * min(seconds)
+
+
+def test_init_counts_the_cost_of_a_lag_that_the_race_shows():
+    found = read(RACES.with_name("lags.jsonl"))
+    for arm in lags.ARMS:
+        assert learning_time(1.0, arm.lag) == pytest.approx(lags.batches_needed(arm, found), rel=0.1)
+
+
+def test_the_manual_has_the_calculated_seconds_of_a_batch():
+    assert f"\n\n{batch_seconds.table()}\n\n" in MANUAL
+
+
+def test_three_fifths_of_the_keys_are_solved_or_hopeless_and_no_prompt_is_in_two_splits(tmp_path):
+    assert Counter(fact.kind for fact in recall.facts()) == {"solved": 70, "hopeless": 50, "live": 80}
+    splits = TASKS["recall"].splits(tmp_path)
+    prompts = [row["prompt"] for rows in (splits.train, splits.tuning, splits.proof) for row in rows]
+    assert len(prompts) == len(set(prompts)) == 200 + 300 + 300
 
 
 def test_the_cost_of_a_run_counts_its_prompts_and_its_training():

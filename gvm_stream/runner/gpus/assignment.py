@@ -109,6 +109,8 @@ def _assign(
     config: Config, shape: Shape, gpus: Sequence[Gpu], memory: int, rewards: int, *, strict: bool
 ) -> dict[str, Placement]:
     """`rewards` is the memory of the reward models beside each engine."""
+    if has_local_engines(config):  # before memory, of which less would not help
+        _check_kernels(config, shape, max(gpus, key=lambda gpu: gpu.capability))
     placements: dict[str, Placement] = {}
     busy: Counter[Gpu] = Counter()
     learner: tuple[Gpu, ...] = ()
@@ -204,8 +206,7 @@ def _with_cache(
     learner on its GPUs."""
     options, vllm, devices = config.producer.engine_options, config.producer.engine == "vllm", len(placement.gpus)
     for gpu in placement.gpus:
-        if vllm and gpu.capability < BFLOAT16:
-            _check_kernels(config, shape, gpu)
+        _check_kernels(config, shape, gpu)
     alone = not rewards and all(busy[gpu] == 1 for gpu in placement.gpus)
     own_cache = options.get("kv_cache_memory_bytes", 0)
     if ":" in config.producer.engine or (not strict and (own_cache or (alone and options.keys() & OWN_MEMORY))):
@@ -236,7 +237,9 @@ def _with_cache(
 
 
 def _check_kernels(config: Config, shape: Shape, gpu: Gpu) -> None:
-    """Raise DoesNotFit if vLLM cannot run the model on this GPU, which has no bfloat16."""
+    """Raise DoesNotFit if vLLM cannot run the model on this GPU."""
+    if config.producer.engine != "vllm" or gpu.capability >= BFLOAT16:
+        return
     dtype = config.model.dtype
     where = f"on GPU {gpu.number} ({gpu.name}, compute capability {gpu.capability})"
     if dtype == "bfloat16":

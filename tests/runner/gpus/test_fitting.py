@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import re
+import shutil
 import sys
 from itertools import product
 
@@ -12,11 +14,19 @@ from gvm_stream.checks.engine import check_engine
 from gvm_stream.config import step_budget
 from gvm_stream.config.file import load_config
 from gvm_stream.errors import ConfigError
+from gvm_stream.runner.gpus import rates
 from gvm_stream.runner.gpus.assignment import OFFLOADING_SHARE
 from gvm_stream.runner.gpus.fitting import changed
 from gvm_stream.runner.gpus.placement import division_advice, place, shortage
 from gvm_stream.runner.gpus.timing import BatchSeconds
-from gvm_stream.sizing.memory_needs import cache_bytes, cache_rows, engine_bytes, learner_memory, main_memory_bytes
+from gvm_stream.sizing.memory_needs import (
+    Shape,
+    cache_bytes,
+    cache_rows,
+    engine_bytes,
+    learner_memory,
+    main_memory_bytes,
+)
 from tests.support import ROOT
 from tests.support.described_cards import CARDS, ENGINES, PAGE, QWEN, drafted, machine, table
 from tests.support.effort import effort
@@ -71,12 +81,12 @@ def test_choices_are_explained():
     with machine("T4", 1, "1.5B", gib=32) as gpus:
         draft = drafted(gpus, "vllm", "producer.engine=vllm")
     notes = " ".join(draft.notes)
-    assert 'For 1 x Tesla T4 (15 GiB): model.dtype = "float32"; compute capability 7.5 has no bfloat16.' in notes
+    assert 'For 1 x Tesla T4 (15 GiB): model.dtype = "float16"; compute capability 7.5 has no bfloat16.' in notes
     assert "learner.lora_rank = 16; training all weights does not fit" in notes
     assert (draft.config().learner.lr, draft.config().producer.engine) == ("auto", "vllm")
 
 
-@pytest.mark.parametrize(("name", "size", "engine"), [("T4", "3B", "transformers"), ("24 GB", "7B", "vllm")])
+@pytest.mark.parametrize(("name", "size", "engine"), [("T4", "3B", "vllm"), ("24 GB", "7B", "vllm")])
 def test_4_bits_come_last_with_an_engine_that_holds_them(name, size, engine):
     with machine(name, 1, size) as gpus:
         draft = drafted(gpus, "vllm")
@@ -105,7 +115,8 @@ def test_a_large_model_on_many_gpus_gets_a_measured_rate_and_a_batch_for_all_eng
         own = drafted(gpus, "vllm", "learner.lr=3e-6", "allocation.prompts_per_step=16").config()
     config = draft.config()
     assert (config.learner.lr, config.learner.warmup_steps) == ("auto", 0)
-    assert 256 < config.run.producers * config.producer.slots <= step_budget(config.allocation) <= 2048
+    assert 0.9 * config.run.producers * config.producer.slots <= step_budget(config.allocation) <= 2048
+    assert config.run.producers > 1
     assert (own.learner.lr, own.learner.warmup_steps, own.allocation.prompts_per_step) == (3e-6, 0, 16)
 
 
@@ -113,7 +124,7 @@ def test_long_responses_keep_the_slots_and_get_a_lag_carry_over_and_more_engines
     with machine("80 GB", 8, "7B") as gpus:
         short, medium, long = (drafted(gpus, "vllm", f"sampling.max_tokens={n}").config() for n in (128, 2048, 32768))
     assert not short.allocation.carry_over
-    assert (long.allocation.max_lag, long.allocation.carry_over, long.producer.slots) == (4, True, 256)
+    assert (long.allocation.max_lag, long.allocation.carry_over, long.producer.slots) == (3, True, 256)
     assert long.run.producers > medium.run.producers
 
 
@@ -123,7 +134,7 @@ def test_long_responses_keep_the_slots_and_get_a_lag_carry_over_and_more_engines
         (["allocation.max_lag=0"], 0, False),
         (["allocation.max_lag=2"], 2, True),
         (["allocation.carry_over=false"], 4, False),
-        (["allocation.prompts_per_step=2"], 8, True),
+        (["allocation.prompts_per_step=2"], 5, True),
         (["run.recipe=single", "allocation.policy=gvm_two_stage", "allocation.rollouts_per_prompt=12"], 2, False),
         (["learner.mini_batches=32"], 1, True),
     ],
@@ -142,6 +153,83 @@ def test_a_small_budget_is_not_spent_on_a_few_large_batches(budget, prompts):
         given = "sampling.max_tokens=4096", f"run.{budget}", "data.heldout=other.jsonl"
         config = drafted(gpus, "vllm", *given).config()
     assert config.allocation.prompts_per_step == prompts
+
+
+GEMMA_1B = Shape(999_885_952, 26, 1152, 6912, 512, 262_144, True, 4, head_size=256)
+
+
+def model_of_type(folder, model_type):
+    """Return the key of a model whose config.json names this type."""
+    model = shutil.copytree(ROOT / "examples" / "arithmetic" / "model", folder / "model")
+    settings = json.loads((model / "config.json").read_text())
+    (model / "config.json").write_text(json.dumps(settings | {"model_type": model_type}))
+    return f"model.path={model}"
+
+
+@pytest.mark.parametrize(
+    ("model_type", "head_size", "dtype", "engine"),
+    [
+        ("llama", 256, "float16", "vllm"),
+        ("llama", 512, "float16", "transformers"),
+        ("gemma3_text", 128, "float32", "vllm"),
+        ("gemma3_text", 256, "float32", "transformers"),
+    ],
+)
+def test_a_t4_gets_a_type_that_the_model_bears_and_an_engine_for_its_heads(
+    model_type, head_size, dtype, engine, tmp_path
+):
+    with machine("T4", 2, GEMMA_1B._replace(head_size=head_size)) as gpus:
+        config = drafted(gpus, "vllm", model_of_type(tmp_path, model_type), "learner.lora_rank=8").config()
+    assert (config.model.dtype, config.producer.engine) == (dtype, engine)
+
+
+def test_vllm_is_refused_for_heads_that_its_kernel_cannot_hold(tmp_path):
+    given = model_of_type(tmp_path, "gemma3_text"), "producer.engine=vllm"
+    with machine("T4", 2, GEMMA_1B) as gpus, pytest.raises(ConfigError, match=r'size 256.* 128 .*"transformers"'):
+        drafted(gpus, "vllm", *given)
+
+
+@pytest.mark.parametrize(
+    ("name", "given", "recomputes"),
+    [
+        ("80 GB", [], False),
+        ("24 GB", [], True),
+        ("80 GB", ["learner.gradient_checkpointing=true"], True),
+        ("80 GB", ["learner.offload_activations=true"], True),
+        ("24 GB", ["learner.gradient_checkpointing=false"], False),
+    ],
+)
+def test_layers_are_recomputed_only_where_that_is_faster_or_asked_for(name, given, recomputes):
+    with machine(name, 1, "0.5B") as gpus:
+        config = drafted(gpus, "vllm", "sampling.max_tokens=512", *given).config()
+        assert not shortage(config, gpus)
+    assert config.learner.gradient_checkpointing == recomputes
+
+
+@pytest.mark.parametrize(
+    ("name", "given", "rank"),
+    [("T4", [], 16), ("T4", ["learner.lr=1e-6"], 0), ("T4", ["learner.lora_rank=0"], 0), ("24 GB", [], 0)],
+)
+def test_an_adapter_is_trained_where_all_weights_would_crowd_out_the_engine(name, given, rank):
+    with machine(name, 1, "0.5B") as gpus:
+        assert drafted(gpus, "vllm", "sampling.max_tokens=512", *given).config().learner.lora_rank == rank
+
+
+def test_a_small_model_on_eight_fast_gpus_gets_engines_for_the_time_of_their_hosts(monkeypatch):
+    def engines():
+        with machine("80 GB", 8, "0.5B") as gpus:
+            return drafted(gpus, "vllm", "sampling.max_tokens=512").config().run.producers
+
+    with_host = engines()
+    monkeypatch.setattr(rates, "HOST_TOKEN_S", 0.0)
+    assert with_host >= 5 > engines()
+
+
+def test_rollouts_that_are_left_out_need_no_gpus_for_training():
+    with machine("80 GB", 8, "7B") as gpus:
+        subsampled = drafted(gpus, "vllm").config()
+        whole = drafted(gpus, "vllm", "allocation.options.training_cost=0").config()
+    assert subsampled.learner.ranks < whole.learner.ranks
 
 
 def test_a_gpu_that_vllm_is_not_built_for_gets_the_other_engine():

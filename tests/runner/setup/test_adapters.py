@@ -39,7 +39,7 @@ def test_on_a_cpu_short_responses_and_4_bits_get_adapters(family, given, engine,
     [
         ("80 GB", "7B", 1024, "adapter", "more time"),
         ("80 GB", "0.5B", 16384, "file", "less time"),
-        ("T4", "0.5B", 16, "file", "no GPU kernels"),
+        ("T4", "0.5B", 16, "adapter", "more time"),
     ],
 )
 def test_on_gpus_the_faster_way_that_works_is_chosen_and_explained(name, size, tokens, weights, reason):
@@ -48,3 +48,10 @@ def test_on_gpus_the_faster_way_that_works_is_chosen_and_explained(name, size, t
         decide_updates(draft, QWEN[size], gpus)
     assert draft.config().producer.weights == weights
     assert reason in draft.text()
+
+
+def test_in_float32_vllm_gets_merged_weights():
+    with machine("T4", 2, "0.5B") as gpus:
+        draft = drafted(gpus, "vllm", LORA, "sampling.max_tokens=16", "model.dtype=float32")
+    assert draft.config().producer.weights == "file"
+    assert "no GPU kernels" in draft.text()

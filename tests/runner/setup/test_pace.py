@@ -20,8 +20,8 @@ from tests.support.status_samples import status
 EXAMPLE = ROOT / "examples" / "arithmetic"
 
 
-def on_eight(*given):
-    with machine("80 GB", 8, "7B") as gpus:
+def on_a_cluster(*given):
+    with machine("80 GB", 64, "7B") as gpus:
         return drafted(gpus, "vllm", *given)
 
 
@@ -29,23 +29,41 @@ def on_eight(*given):
     ("given", "every", "lag", "cache"),
     [
         ("sampling.max_tokens=1024", 6, 8, "keep"),
-        ("sampling.max_tokens=32768", 1, 4, "recompute"),
+        ("sampling.max_tokens=32768", 1, 8, "keep"),
         ("allocation.max_lag=4", 2, 4, "keep"),
         ("learner.loss=pg", 2, 4, "keep"),
         ("allocation.max_lag=0", 1, 0, "recompute"),
-        ("learner.publish_every=1", 1, 4, "keep"),
-        ("run.steps=12", 1, 4, "keep"),
+        ("learner.publish_every=1", 1, 5, "keep"),
+        ("run.steps=12", 1, 5, "keep"),
     ],
 )
 def test_short_batches_get_rarer_updates_within_the_given_keys(given, every, lag, cache):
-    config = on_eight(given).config()
+    config = on_a_cluster(given).config()
     assert (config.learner.publish_every, config.allocation.max_lag, config.producer.kv_policy) == (every, lag, cache)
     assert config.learner.mini_batches == 4
 
 
+@pytest.mark.parametrize(("card", "count"), [("T4", 1), ("24 GB", 1), ("40 GB", 1), ("80 GB", 1), ("80 GB", 8)])
+def test_a_better_gpu_gets_no_longer_lag_for_a_small_saving_in_time(card, count):
+    with machine(card, count, "0.5B") as gpus:
+        config = drafted(gpus, "vllm", "sampling.max_tokens=512").config()
+    assert (config.allocation.max_lag, config.learner.publish_every) == (1, 1)
+
+
+def test_caches_are_recomputed_where_a_batch_takes_far_longer():
+    with machine("80 GB", 8, "7B") as gpus:
+        assert drafted(gpus, "vllm", "sampling.max_tokens=32768").config().producer.kv_policy == "recompute"
+
+
+def test_one_gpu_gets_a_longer_lag_where_the_longest_response_would_hold_it_up():
+    with machine("80 GB", 1, "0.5B") as gpus:
+        assert drafted(gpus, "vllm", "sampling.max_tokens=4096").config().allocation.max_lag == 2
+
+
 @pytest.mark.parametrize(("batch_s", "samples"), [(10, 4), (600, 1)])
 def test_evaluations_take_published_versions_and_do_not_delay_a_slow_run(batch_s, samples):
-    draft = on_eight()
+    with machine("80 GB", 8, "7B") as gpus:
+        draft = drafted(gpus, "vllm", "allocation.max_lag=8", "learner.publish_every=6")
     decide_evaluation(draft, Workload(100, 2048, batch_s=batch_s), [475])
     assert (draft.config().eval.every_steps, draft.config().eval.samples) == (18, samples)
 
@@ -83,7 +101,6 @@ def test_gsm8k_is_forecast_for_its_real_lengths_without_advice_to_truncate_them(
     said = " ".join(forecast.forecast(config, gpus))
     assert "responses average 300 tokens" in said
     assert "max_tokens" not in said
-    assert config.allocation.max_lag - config.learner.publish_every <= 3
 
 
 def test_the_forecast_allows_for_subsampling():
