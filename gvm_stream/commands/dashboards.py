@@ -17,9 +17,10 @@ SETTINGS = "prometheus/prometheus.yml"
 ALERTS = "prometheus/alerts.yml"
 RUNBOOK = "docs/operating.md"
 """Where the links of the alerts lead, from the root of a checkout."""
-PAGE = re.compile(r"https?://(?![/?:])(?:[\w.~:/?@!$&'()*+,;=\[\]-]|%[0-9A-Fa-f]{2})+", re.ASCII)
-"""A web address without a fragment. It has no braces, which Prometheus would run as a template, and nothing that ends a
-double-quoted text of YAML."""
+HOST = r"(?:[\w.-]+|\[[0-9A-Fa-f:.]+\])(?::\d+)?"
+PAGE = re.compile(rf"https?://{HOST}(?:[/?](?:[\w.~:/?@!$&'()*+,;=\[\]-]|%[0-9A-Fa-f]{{2}})*)?", re.ASCII)
+"""A web address without a fragment or a password. It has no braces, which Prometheus would run as a template, and
+nothing that ends a double-quoted text of YAML."""
 
 
 def add_command(parser: argparse.ArgumentParser) -> None:
@@ -37,8 +38,8 @@ def _dashboards(options: argparse.Namespace, overrides: list[str]) -> int:
     if options.runbook_url is not None and not PAGE.fullmatch(options.runbook_url):
         raise ConfigError(
             f"--runbook-url = {options.runbook_url!r} is no address of a page; expected one like "
-            f"https://example.org/gvm-stream/{RUNBOOK}, without a #, and with spaces, quotes, braces and other special "
-            "characters percent-encoded"
+            f"https://example.org/gvm-stream/{RUNBOOK}, without a password or a #, and with spaces, quotes, braces and "
+            "other special characters percent-encoded"
         )
     sources = [*sorted(HERE.glob("grafana/*.json")), HERE / ALERTS]
     if not (options.folder / SETTINGS).exists():

@@ -36,6 +36,8 @@ def test_alerts_link_to_their_sections_of_the_given_page_and_change_in_nothing_e
         "file:///docs/operating.md",
         "https://",
         "https:///operating",
+        "https://user:secret@example.org/operating",
+        "http://[bad",
         "https://example.org/operating#runbook",
         "https://example.org/our docs",
         "https://example.org/100%",

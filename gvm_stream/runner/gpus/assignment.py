@@ -236,21 +236,24 @@ def _with_cache(
     return placement._replace(cache=cache, share=math.ceil(1000 * share) / 1000)
 
 
-def _check_kernels(config: Config, shape: Shape, gpu: Gpu) -> None:
-    """Raise DoesNotFit if vLLM cannot run the model on this GPU."""
-    if config.producer.engine != "vllm" or gpu.capability >= BFLOAT16:
-        return
+def vllm_problem(config: Config, shape: Shape, gpu: Gpu) -> str:
+    """Return why vLLM has no kernels for the model on this GPU, or an empty string."""
+    if gpu.capability >= BFLOAT16:
+        return ""
     dtype = config.model.dtype
     where = f"on GPU {gpu.number} ({gpu.name}, compute capability {gpu.capability})"
     if dtype == "bfloat16":
-        raise DoesNotFit(f'vLLM has no model.dtype = "bfloat16" {where}')
+        return f'vLLM has no model.dtype = "bfloat16" {where}'
     has_own_attention = any(option.startswith("attention_") for option in config.producer.engine_options)
     largest = MAX_HEAD_BYTES // DTYPE_BYTES[dtype]
     if shape.head_size > largest and not has_own_attention:
-        raise DoesNotFit(
-            f'the model has attention heads of size {shape.head_size}, and with model.dtype = "{dtype}", vLLM takes at '
-            f"most {largest} {where}"
-        )
+        return f"the model's head size is {shape.head_size}, and in {dtype} vLLM takes at most {largest} {where}"
+    return ""
+
+
+def _check_kernels(config: Config, shape: Shape, gpu: Gpu) -> None:
+    if config.producer.engine == "vllm" and (problem := vllm_problem(config, shape, gpu)):
+        raise DoesNotFit(problem)
 
 
 def _gib(size: float) -> str:

@@ -6,9 +6,19 @@ from collections.abc import Sequence
 
 from gvm_stream.config import Config
 from gvm_stream.config.printing import toml_value
-from gvm_stream.gpu_info import BFLOAT16, OLDEST_FOR_VLLM, Gpu
+from gvm_stream.gpu_info import BFLOAT16, FLOAT16, OLDEST_FOR_VLLM, Gpu
 from gvm_stream.processes.system import total_memory, usable_cpus
-from gvm_stream.runner.gpus.fitting import PREFILL, RECOMPUTE, Keys, changed, faster_with_adapter, fit, native_dtype
+from gvm_stream.runner.gpus.assignment import vllm_problem
+from gvm_stream.runner.gpus.fitting import (
+    PREFILL,
+    RECOMPUTE,
+    WORTH_AN_ADAPTER,
+    Keys,
+    changed,
+    faster_with_adapter,
+    fit,
+    native_dtype,
+)
 from gvm_stream.runner.gpus.placement import names_of, place, shortage
 from gvm_stream.runner.gpus.reward_models import DEVICE, fit_with_reward_models
 from gvm_stream.runner.gpus.timing import BatchSeconds, running_rollouts, shares_gpus
@@ -17,11 +27,11 @@ from gvm_stream.sizing.memory_needs import shape_of
 
 REASONS = {
     "model.dtype": "nothing fits in float32",
-    "producer.engine": "on this GPU, vLLM has no room or no kernels for the model in its type",
+    "producer.engine": "the run does not fit with vLLM, which needs more memory",
     "learner.lora_rank": "training all weights does not fit, so an adapter is trained (LoRA)",
     "model.quantization": "the whole weights do not fit under the adapter, and are rounded to 4 bits (QLoRA)",
     "learner.optimizer": "AdamW's moments do not fit in float32",
-    RECOMPUTE: "all activations fit only in slower passes, or not at all",
+    RECOMPUTE: "no faster plan has room for all activations",
     "learner.offload_activations": "the inputs of the layers do not fit, and wait in main memory",
     "learner.offload_state": "weights and optimiser do not fit, and stay in main memory",
     "learner.micro_batch_tokens": "larger passes do not fit",
@@ -30,6 +40,10 @@ REASONS = {
     "learner.ranks": "GPUs for the learner in the division that is calculated to be fastest",
     "run.producers": "engines in that division",
 }
+FOR_SPEED = (
+    f"training all weights would take over {WORTH_AN_ADAPTER:g} times as long, so an adapter is trained (LoRA); "
+    "0 trains them all the same"
+)
 
 
 def as_fitted(draft: Draft, gpus: Sequence[Gpu], keys: Keys) -> Config:
@@ -81,9 +95,12 @@ def fit_to_gpus(draft: Draft, gpus: Sequence[Gpu]) -> None:
         faster = faster_with_adapter(config, keys, shape, gpus[0], total_memory(), draft.fixed)
         if faster is not None:
             keys = faster
-            reasons["learner.lora_rank"] = "all weights fit only in a much slower run, so an adapter is trained (LoRA)"
+            reasons["learner.lora_rank"] = FOR_SPEED
     if old and "model.dtype" not in (keys or {}):
-        choose("model.dtype", config.model.dtype, f"compute capability {oldest.capability} has no bfloat16")
+        choose("model.dtype", config.model.dtype, _reason_for_dtype(config, oldest))
+    if "model.dtype" in draft.fixed and config.model.dtype == "bfloat16" and oldest.capability < BFLOAT16:
+        native = native_dtype(config, gpus)
+        draft.notes.append(f'For {machine}: bfloat16 is emulated, which is slow; this GPU computes in "{native}".')
     if keys is None:
         place(config, gpus)  # which lets pass what may just fit
         if problem := shortage(config, gpus):
@@ -91,12 +108,23 @@ def fit_to_gpus(draft: Draft, gpus: Sequence[Gpu]) -> None:
         return
     if device := keys.pop(DEVICE, None):  # `changed` takes no such key
         choose(DEVICE, device, "a GPU has room for the reward models")
+    fitted = changed(config, keys)
+    if problem := vllm_problem(fitted, shape, oldest):
+        reasons["producer.engine"] = problem
+    elif fitted.sends_adapters:
+        reasons["producer.engine"] = "vLLM has no kernels or no room for the adapter here"
     for key in filter(keys.__contains__, REASONS):
-        for_adapter = key == "producer.engine" and changed(config, keys).sends_adapters
-        choose(key, keys[key], "vLLM has no kernels or no room for the adapter here" if for_adapter else reasons[key])
+        choose(key, keys[key], reasons[key])
     config = draft.config()
     if config.learner.offload_state:
         threads = max(1, (int(usable_cpus()) - config.run.producers) // (config.learner.ranks or 1))
         draft.decide("learner.threads", threads, "the optimiser steps on the processors that producers leave")
     if "learner.lora_rank" in keys and draft.given("learner.lr") not in ("", "auto"):
         draft.notes.append("learner.lr stays as given; an adapter usually takes ten times the rate of whole weights.")
+
+
+def _reason_for_dtype(config: Config, gpu: Gpu) -> str:
+    reason = f"compute capability {gpu.capability} has no bfloat16"
+    if config.model.dtype == "float32" and gpu.capability >= FLOAT16:
+        return f"{reason}, and the model overflows in float16"
+    return reason

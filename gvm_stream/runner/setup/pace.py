@@ -35,7 +35,7 @@ def decide_pace(draft: Draft, shape: Shape, gpus: Sequence[Gpu], host: SharedMem
         return batch_s
     own_engine = config.producer.engine in ("vllm", "transformers")  # a server must have been started for it
     if own_engine and update.recompute > UPDATE_SHARE * batch_s:
-        reason = f"recomputing would take {update.recompute:.1f} s, and a batch takes {batch_s:.1f} s; calculated"
+        reason = f"recomputing the caches would add {update.recompute:.1f} s to a batch of {batch_s:.1f} s; calculated"
         draft.decide("producer.kv_policy", "keep", reason)
     if "learner.publish_every" not in draft:
         size = shape.parameters

@@ -183,9 +183,18 @@ def test_a_t4_gets_a_type_that_the_model_bears_and_an_engine_for_its_heads(
     assert (config.model.dtype, config.producer.engine) == (dtype, engine)
 
 
+def test_a_slow_type_on_a_t4_is_explained(tmp_path):
+    with machine("T4", 2, GEMMA_1B) as gpus:
+        gemma = " ".join(drafted(gpus, "vllm", model_of_type(tmp_path, "gemma3_text")).notes)
+        given = " ".join(drafted(gpus, "vllm", "model.dtype=bfloat16").notes)
+    assert "the model overflows in float16" in gemma
+    assert "head size is 256" in gemma
+    assert 'bfloat16 is emulated, which is slow; this GPU computes in "float16"' in given
+
+
 def test_vllm_is_refused_for_heads_that_its_kernel_cannot_hold(tmp_path):
     given = model_of_type(tmp_path, "gemma3_text"), "producer.engine=vllm"
-    with machine("T4", 2, GEMMA_1B) as gpus, pytest.raises(ConfigError, match=r'size 256.* 128 .*"transformers"'):
+    with machine("T4", 2, GEMMA_1B) as gpus, pytest.raises(ConfigError, match=r'size is 256.* 128 .*"transformers"'):
         drafted(gpus, "vllm", *given)
 
 
