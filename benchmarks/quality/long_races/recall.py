@@ -1,7 +1,7 @@
 """A quick task for long runs: a tiny model has to recall the number that belongs to a key.
 
 After its warm-up, the model usually gives a wrong number for a live key, and the right one only now and then. These
-pass rates span two orders of magnitude, so greedy accuracy still rises after 64 rollouts a prompt. As in `noisy`, a
+pass rates span two orders of magnitude, so many keys are still open after 64 rollouts a prompt. As in `noisy`, a
 random word comes first, so that most of a response's entropy has no bearing on its reward.
 """
 
