@@ -36,7 +36,6 @@ def test_alerts_link_to_their_sections_of_the_given_page_and_change_in_nothing_e
         "file:///docs/operating.md",
         "https://",
         "https:///operating",
-        "https://user:secret@example.org/operating",
         "http://[bad",
         "https://example.org/operating#runbook",
         "https://example.org/our docs",
@@ -50,4 +49,10 @@ def test_alerts_link_to_their_sections_of_the_given_page_and_change_in_nothing_e
 def test_what_is_no_address_of_a_page_is_refused_before_anything_is_written(tmp_path, capsys, url):
     assert main(["dashboards", str(tmp_path), f"--runbook-url={url}"]) != 0
     assert f"--runbook-url = {url!r} is no address of a page" in capsys.readouterr().err
+    assert not any(tmp_path.iterdir())
+
+
+def test_an_address_with_a_password_is_refused_and_not_repeated(tmp_path, capsys):
+    assert main(["dashboards", str(tmp_path), "--runbook-url=https://user:secret@example.org/operating"]) != 0
+    assert "secret" not in capsys.readouterr().err
     assert not any(tmp_path.iterdir())

@@ -16,6 +16,7 @@ SIZE_NOTHING = """
     verifier.code.tests_kib verifier.http.retries verifier.recycle_after verifier.reward_model.batch_tokens
     learner.warmup_steps learner.measure_every learner.micro_batch_tokens learner.checkpoint_every
     learner.keep_checkpoints learner.keep_every learner.max_skipped eval.prompts eval.every_steps
+    learner.recompute_above_tokens
 """
 """Seeds, counts of events, and caps on what is there anyway."""
 BELOW_OTHER_KEYS = "allocation.min_rollouts allocation.keep verifier.overlong.buffer_tokens learner.publish_every"

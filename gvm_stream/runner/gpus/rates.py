@@ -91,9 +91,8 @@ class LearnerRates(NamedTuple):
         learner, speeds = config.learner, Speeds.of(gpu, config.model.dtype)
         further = learner.gradient_checkpointing + frozen_models(config)
         products = 2 * (2 + (not learner.lora_rank) + further) * _multiplied(shape)
-        traffic = LAYER_TRAFFIC * shape.layers * (shape.hidden + shape.intermediate)
         logit_bytes = (HEAD_TRAFFIC + HEAD_WEIGHT_TRAFFIC * shape.hidden) * DTYPE_BYTES[config.model.dtype]
-        traffic += logit_bytes * shape.vocabulary
+        traffic = LAYER_TRAFFIC * shape.layers * (shape.hidden + shape.intermediate) + logit_bytes * shape.vocabulary
         attention = (ATTENTION_PASSES + further) * 2 * shape.layers * shape.hidden / ATTENTION_SPEED
         return cls(products / speeds.operations + traffic / speeds.memory, attention / speeds.operations)
 
