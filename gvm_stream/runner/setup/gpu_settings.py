@@ -86,9 +86,8 @@ def fit_to_gpus(draft: Draft, gpus: Sequence[Gpu]) -> None:
     if old := oldest.capability < BFLOAT16 and "model.dtype" not in draft:
         draft.decide("model.dtype", native_dtype(draft.config(), gpus), "")
     learner = draft.config().learner
-    if RECOMPUTE not in draft.fixed and learner.device.startswith("cuda") and not learner.offload_activations:
-        draft.revise(RECOMPUTE, False, "all activations fit, so no layer is computed twice")
-    config = draft.config()
+    may_keep = RECOMPUTE not in draft.fixed and learner.device.startswith("cuda") and not learner.offload_activations
+    config = changed(draft.config(), {RECOMPUTE: False} if may_keep else {})
     shape, reasons = shape_of(config.model.source), dict(REASONS)
     keys = fit_with_reward_models(config, shape, gpus, total_memory(), draft.fixed)
     if keys is not None and len(gpus) == 1 and DEVICE not in keys:
@@ -102,10 +101,12 @@ def fit_to_gpus(draft: Draft, gpus: Sequence[Gpu]) -> None:
         native = native_dtype(config, gpus)
         draft.notes.append(f'For {machine}: bfloat16 is emulated, which is slow; this GPU computes in "{native}".')
     if keys is None:
-        place(config, gpus)  # which lets pass what may just fit
-        if problem := shortage(config, gpus):
+        place(draft.config(), gpus)  # which lets pass what may just fit
+        if problem := shortage(draft.config(), gpus):
             draft.notes.append(f"For {machine}: with the given keys, {problem}.")
         return
+    if may_keep:
+        draft.revise(RECOMPUTE, False, "all activations fit, so no layer is computed twice")
     if device := keys.pop(DEVICE, None):  # `changed` takes no such key
         choose(DEVICE, device, "a GPU has room for the reward models")
     fitted = changed(config, keys)

@@ -224,6 +224,14 @@ def test_an_adapter_is_trained_where_all_weights_would_crowd_out_the_engine(name
         assert drafted(gpus, "vllm", "sampling.max_tokens=512", *given).config().learner.lora_rank == rank
 
 
+def test_a_run_that_is_short_of_memory_recomputes_its_layers():
+    with machine("24 GB", 2, "1.5B", gib=24) as gpus:
+        gpus[0] = CARDS["16 GB"][0]
+        draft = drafted(gpus, "vllm", "learner.ranks=1", "learner.lora_rank=0", "learner.lr=1e-6")
+    assert "memory is short" in " ".join(draft.notes)
+    assert draft.config().learner.gradient_checkpointing
+
+
 def test_a_small_model_on_eight_fast_gpus_gets_engines_for_the_time_of_their_hosts(monkeypatch):
     def engines():
         with machine("80 GB", 8, "0.5B") as gpus:
