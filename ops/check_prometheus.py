@@ -22,8 +22,7 @@ from urllib.request import urlopen
 
 import msgspec
 import trio
-
-from gvm_stream.metrics.dashboards.queries import Query, alerts, of_dashboards, selectors
+from dashboards.queries import Query, alerts, of_dashboards, selectors
 
 ROOT = Path(__file__).resolve().parents[1]
 PROMETHEUS = ROOT / "ops" / "prometheus"

@@ -81,7 +81,7 @@ def _differs(spec: Spec, value: float) -> bool:
 @pytest.mark.parametrize("name", sorted(DID_NOT_HAPPEN))
 def test_what_did_not_happen_would_be_counted(name: str) -> None:
     package = Path(gvm_stream.__file__).parent
-    sources = [path.read_text() for path in package.rglob("*.py") if path.parent.name != "dashboards"]
+    sources = [path.read_text() for path in package.rglob("*.py")]
     assert sum(f'"{name}"' in text for text in sources) >= 2, "declared in the table, and set by somebody"
 
 

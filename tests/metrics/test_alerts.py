@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from gvm_stream.metrics.dashboards.queries import Alert, alerts
+from ops.dashboards.queries import Alert, alerts
 from tests.support import ROOT
 from tests.support.dashboards import unknown_parts
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from gvm_stream.metrics import TABLE
-from gvm_stream.metrics.dashboards.queries import Query, SeriesSelector, of_dashboards, selectors
+from ops.dashboards.queries import Query, SeriesSelector, of_dashboards, selectors
 from tests.support import ROOT
 from tests.support.dashboards import EXPOSED, unknown_parts
 
@@ -65,12 +65,12 @@ def test_rows_and_panels_are_numbered(path: Path) -> None:
 
 
 def test_the_checked_in_dashboards_are_those_of_the_code() -> None:
-    from gvm_stream.metrics.dashboards.boards import BOARDS
-    from gvm_stream.metrics.dashboards.panels import to_json
+    from ops.dashboards.boards import BOARDS
+    from ops.dashboards.panels import to_json
 
     assert set(BOARDS) == {path.stem for path in FOLDER.glob("*.json")}
     for name, board in BOARDS.items():
-        assert (FOLDER / f"{name}.json").read_text() == to_json(board), "run: python -m gvm_stream.metrics.dashboards"
+        assert (FOLDER / f"{name}.json").read_text() == to_json(board), "run: python -m ops.dashboards"
 
 
 def panels(name: str = "*") -> list[dict]:

@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 
 from gvm_stream.metrics import TABLE
-from gvm_stream.metrics.dashboards.queries import alerts, of_dashboards
 from gvm_stream.metrics.pace import Pace
 from gvm_stream.metrics.table import ROLES
+from ops.dashboards.queries import alerts, of_dashboards
 from tests.support import ROOT
 
 needs_promtool = pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool is not installed")

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from gvm_stream.metrics import TABLE
-from gvm_stream.metrics.dashboards.queries import selectors
 from gvm_stream.metrics.table import Spec
+from ops.dashboards.queries import selectors
 
 EXPOSED: dict[str, Spec] = {
     spec.exposed + suffix: spec

@@ -2,7 +2,7 @@
 
 from gvm_stream.allocator.monitoring.same_cost import TOLERANCE
 from gvm_stream.allocator.stop_reasons import STOPS
-from gvm_stream.metrics.dashboards.panels import (
+from ops.dashboards.panels import (
     Curve,
     dashboard,
     graph,
@@ -15,8 +15,8 @@ from gvm_stream.metrics.dashboards.panels import (
     with_band,
     with_level,
 )
-from gvm_stream.metrics.dashboards.parts import ENGINES, LEARNER, STREAM
-from gvm_stream.metrics.dashboards.shared import (
+from ops.dashboards.parts import ENGINES, LEARNER, STREAM
+from ops.dashboards.shared import (
     DISK,
     GAIN,
     GPU_USE,

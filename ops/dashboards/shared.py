@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from gvm_stream.metrics.dashboards.panels import Curve, graph, histogram, recent
+from ops.dashboards.panels import Curve, graph, histogram, recent
 
 PER_S = "$__rate_interval"
 TOKENS_PER_S = "suffix: tokens/s"

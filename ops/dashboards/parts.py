@@ -1,7 +1,7 @@
 """One dashboard for each part of a run, to find out why something goes wrong."""
 
-from gvm_stream.metrics.dashboards.panels import Curve, dashboard, graph, histogram, quantiles, recent
-from gvm_stream.metrics.dashboards.shared import (
+from ops.dashboards.panels import Curve, dashboard, graph, histogram, quantiles, recent
+from ops.dashboards.shared import (
     CPU,
     DISK,
     ESS,

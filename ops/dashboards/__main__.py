@@ -1,10 +1,10 @@
-"""Write one JSON file for each dashboard: `python -m gvm_stream.metrics.dashboards [FOLDER]`"""
+"""Write one JSON file for each dashboard: `python -m ops.dashboards [FOLDER]`"""
 
 import sys
 from pathlib import Path
 
-from gvm_stream.metrics.dashboards.boards import BOARDS
-from gvm_stream.metrics.dashboards.panels import to_json
+from ops.dashboards.boards import BOARDS
+from ops.dashboards.panels import to_json
 
 folder = Path(sys.argv[1] if len(sys.argv) > 1 else "ops/grafana")
 folder.mkdir(parents=True, exist_ok=True)
