@@ -35,13 +35,13 @@ from gvm_stream.api.trl_convention import (
 )
 from gvm_stream.api.trl_notes import NOTES
 from gvm_stream.broker.rollout_log import EACH
-from gvm_stream.checks.images import takes_images
 from gvm_stream.config import BUDGETS, Config
 from gvm_stream.config.allocation import TARGET
 from gvm_stream.config.dotted_keys import nested
 from gvm_stream.config.error_messages import bad_values, unknown_keys
 from gvm_stream.config.overrides import json_value
 from gvm_stream.config.recipes import option_keys
+from gvm_stream.config.rules.data import takes_images
 from gvm_stream.config.synonyms import REFUSED, SYNONYMS
 from gvm_stream.config.trl_fields import TRL_NAMES, GrpoArguments
 from gvm_stream.errors import ConfigError

@@ -54,10 +54,10 @@ from gvm_stream.broker.skipped_batches import LEARNED, skipped_problem
 from gvm_stream.broker.snapshots import SnapshotSchedule
 from gvm_stream.broker.spool import Changes, Saved
 from gvm_stream.broker.tally import Tally, count_stale, show_evaluation
-from gvm_stream.checks.groups import group_problem, in_words
 from gvm_stream.config import BUDGETS, Config
 from gvm_stream.data.prompts import PromptSet, set_of
 from gvm_stream.fingerprints.run import OF_ROWS
+from gvm_stream.methods.whole_groups import group_problem, in_words
 from gvm_stream.metrics import Metrics
 from gvm_stream.wire import messages as m
 

@@ -8,7 +8,7 @@ from gvm_stream.broker.journal import (
     WeightsPublished,
 )
 from gvm_stream.broker.run_length import scored_at
-from gvm_stream.checks.groups import MIN_GROUP
+from gvm_stream.methods.whole_groups import MIN_GROUP
 
 if TYPE_CHECKING:
     from gvm_stream.broker.run_state import RunState

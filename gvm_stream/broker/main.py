@@ -22,7 +22,6 @@ from gvm_stream.broker.service import serve
 from gvm_stream.broker.spool import MemorySpool, Spool
 from gvm_stream.broker.sqlite_spool import SqliteSpool
 from gvm_stream.broker.tuning import tune
-from gvm_stream.checks.before_start import check_user_classes
 from gvm_stream.config import Config
 from gvm_stream.config.credentials import require_no_secrets
 from gvm_stream.config.file import Resolved, written
@@ -34,6 +33,7 @@ from gvm_stream.dependencies.own_version import own_version
 from gvm_stream.errors import ConfigError, DataError, GvmStreamError, ModelError, StreamError
 from gvm_stream.files import write_atomically
 from gvm_stream.forks.client import fork_module
+from gvm_stream.methods import check_user_classes
 from gvm_stream.metrics import Metrics
 from gvm_stream.metrics.health import Health
 from gvm_stream.metrics.trackers import Log, Tracked, open_trackers

@@ -27,11 +27,12 @@ from msgspec.structs import replace
 from gvm_stream.allocator.statistics.reward_scale import RewardFloor
 from gvm_stream.broker.evaluation import EvalRound
 from gvm_stream.broker.history.rows import set_row
-from gvm_stream.checks.before_start import check_float16, check_template
-from gvm_stream.checks.groups import MIN_GROUP
 from gvm_stream.commands.eval_weights import as_whole_model, with_weights
 from gvm_stream.config import Config
 from gvm_stream.config.data import prompt_sources
+from gvm_stream.config.rules import refuse
+from gvm_stream.config.rules.data import chat_template
+from gvm_stream.config.rules.model import float16
 from gvm_stream.data.groups import grouped_parts
 from gvm_stream.data.prompts import Prompt, measured
 from gvm_stream.data.store import left_out, samples_heldout
@@ -41,6 +42,7 @@ from gvm_stream.environments.tools.check import check_tools
 from gvm_stream.environments.tools.functions import data_with_tools
 from gvm_stream.errors import DataError, ModelError, StreamError, plain
 from gvm_stream.heldout_scores import choose_measure
+from gvm_stream.methods.whole_groups import MIN_GROUP
 from gvm_stream.models.content import token_ids
 from gvm_stream.models.files import is_adapter
 from gvm_stream.processes.event_loop import run_process
@@ -69,8 +71,8 @@ def evaluate(config: Config, checkpoint: Path | None, *, as_json: bool, source: 
     JSON. If the `source` of the configuration is a run, the held-out prompts are chosen as in that run."""
     of_run = source and report_file(source)
     folder = of_run.parent if of_run and of_run != source else None
-    check_template(config)
-    check_float16(config, "model.path", config.model.source)
+    refuse(chat_template(config))
+    refuse(float16(config, "model.path", config.model.source))
     if config.producer.engine == "vllm":
         environment.prepare(config.model.source)  # before transformers is imported
     with as_whole_model(config, checkpoint) as whole, TemporaryDirectory(prefix="gvm-stream-") as scratch:

@@ -1,6 +1,6 @@
 """The configuration of a run: one frozen struct per section, in which every key has its default, bounds and meaning.
 
-Each section has a module of its name. `config/file.py` reads files, and `config/validation.py` finds conflicts.
+Each section has a module of its name. `config/file.py` reads files, and `config/rules/` finds conflicts.
 `derived` returns numbers that follow from a configuration. This package imports nothing heavy.
 """
 
@@ -22,6 +22,7 @@ from gvm_stream.config.metrics import MetricsSection as MetricsSection
 from gvm_stream.config.metrics import TrackerName as TrackerName
 from gvm_stream.config.model import ModelSection as ModelSection
 from gvm_stream.config.producer import ProducerSection as ProducerSection
+from gvm_stream.config.rules import refuse
 from gvm_stream.config.run import BUDGETS as BUDGETS
 from gvm_stream.config.run import UNLIMITED_STEPS as UNLIMITED_STEPS
 from gvm_stream.config.run import RunSection as RunSection
@@ -30,7 +31,6 @@ from gvm_stream.config.sampling import Sampling as Sampling
 from gvm_stream.config.sampling import SamplingSection as SamplingSection
 from gvm_stream.config.section import Section as Section
 from gvm_stream.config.stream import StreamSection as StreamSection
-from gvm_stream.config.validation import check_config
 from gvm_stream.config.verifier import CodeSection as CodeSection
 from gvm_stream.config.verifier import HttpSection as HttpSection
 from gvm_stream.config.verifier import MathSection as MathSection
@@ -57,12 +57,14 @@ class Config(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
     metrics: MetricsSection = MetricsSection()
 
     def __post_init__(self) -> None:
+        from gvm_stream.config.rules.table import on_loading  # imports numpy
+
         self._resolve()
         if self.environment.agent:
             msgspec.structs.force_setattr(self, "data", msgspec.structs.replace(self.data, whole_rows=True))
         elif self.data.whole_rows:
             raise ValueError("data.whole_rows = true is for an agent; expected environment.agent with it")
-        check_config(self)
+        refuse(on_loading(self), ValueError)
 
     def _resolve(self) -> None:
         """Replace `auto` by what it stands for on this host."""
@@ -119,47 +121,21 @@ class Config(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
 
     def check_nccl(self) -> None:
         """Raise ValueError if a learner on this host cannot send weights as it should."""
-        if self.stream.nccl_address and not _has_nccl(self.learner.device):
-            raise ValueError(
-                f'stream.nccl_address = "{self.stream.nccl_address}" needs a GPU at the learner; learner.device is '
-                f'"{self.learner.device}"'
-            )
+        from gvm_stream.config.rules import engine
+
+        refuse(engine.nccl(self), ValueError)
 
     def check_estimator(self, *, single: bool) -> None:
         """Raise ValueError if the allocation is planned for another estimator. `single` is that of the advantage."""
-        a, advantage = self.allocation, self.learner.advantage
-        alone = a.coefficient == "reinforce" and single
-        if (advantage == "raft") != (a.coefficient in ("raft", "reinforce")) and advantage != "allocated" and not alone:
-            raise ValueError(
-                f'learner.advantage = "{advantage}" is incompatible with allocation.coefficient = "{a.coefficient}": '
-                "the numbers of rollouts are planned for the estimator in use"
-            )
+        from gvm_stream.config.rules import allocation
+
+        refuse(allocation.coefficient(self, single=single), ValueError)
 
     def check_policy(self, max_cost: int | None) -> None:
         """Raise ValueError if the allocation policy is incompatible with the other keys."""
-        from gvm_stream.config.allocator_settings import allocator_settings  # imports numpy
+        from gvm_stream.config.rules import allocation
 
-        a, advantage = self.allocation, self.learner.advantage
-        try:
-            settings = allocator_settings(a, max_tokens=max_cost, steps=self.run.steps)
-        except ValueError as error:
-            raise ValueError(f"[allocation]: {error}") from error
-        shares = any(own.share for own in self.data.train_sets.values())
-        if shares and settings.capabilities.picks_prompts:
-            raise ValueError(
-                f'allocation.policy = "{a.policy}" chooses the prompts itself, so data.train_sets can have no share'
-            )
-        for key in self.data.feature_keys:
-            given = f"data.{key} = {msgspec.json.encode(getattr(self.data, key)).decode()} has no effect"
-            if not settings.learns:
-                raise ValueError(f'{given} on plain counts: set allocation.estimates = "learned"')
-            if self.environment.id and key != "estimates":
-                raise ValueError(f"{given} with environment.id, whose tasks have no columns")
-        if (settings.capabilities.design != "planned" or a.keep) and advantage != "allocated":
-            raise ValueError(
-                f'learner.advantage = "{advantage}" must be "allocated" when allocation.policy = "{a.policy}" stops '
-                "adaptively, or with allocation.keep: only the allocator knows the coefficients"
-            )
+        refuse(allocation.policy(self, max_cost), ValueError)
 
 
 class Derived(msgspec.Struct, frozen=True):
@@ -191,7 +167,3 @@ def derived(config: Config) -> Derived:
 def step_budget(allocation: AllocationSection) -> int:
     """Return the number of rollouts in one training batch."""
     return round(allocation.prompts_per_step * allocation.usual_group)
-
-
-def _has_nccl(device: str) -> bool:
-    return device.startswith("cuda")

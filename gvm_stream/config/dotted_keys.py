@@ -10,8 +10,7 @@ import msgspec
 
 from gvm_stream.config import BUDGETS, UNLIMITED_STEPS, Config, ModelSection
 from gvm_stream.config.learner import MUON_FACTOR
-from gvm_stream.config.recipes import DEFAULT_RECIPE, recipe_keys
-from gvm_stream.config.variance_target import target_keys
+from gvm_stream.config.recipes import DEFAULT_RECIPE, recipe_keys, target_keys
 
 REWARD_KEYS = tuple(f"verifier.{name}" for name in ("kind", "weights", "function", "judge", "reward_model"))
 """Beginnings of the keys that name a reward. Without any, the reward of an agent is what it returns."""

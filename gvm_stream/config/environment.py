@@ -9,8 +9,6 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta
 
-from gvm_stream.config.data import DataSection
-
 
 class EnvironmentSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     id: Annotated[
@@ -121,21 +119,3 @@ class EnvironmentSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unkno
         if self.agent:
             return f'environment.agent = "{basename(self.agent)}"'
         return f'environment.id = "{self.id}"'
-
-
-def tools_problem(environment: EnvironmentSection, data: DataSection) -> str:
-    """Return the conflict with `environment.tools` or `environment.agent`, or an empty string."""
-    for key, value, expected in (
-        ("environment.id", environment.id, "one of them, since an environment brings its own tools"),
-        ("environment.agent", environment.tools and basename(environment.agent), "the tools in the agent's requests"),
-        ("environment.folder", environment.folder, "the folder with each function, as path/file.py:name"),
-        ("environment.python", environment.python, "all packages in the installation of the run"),
-        ("data.format", data.format == "raw" and data.format, '"chat", since the chat template renders the turns'),
-        ("data.images", environment.agent and data.images, "false, since an agent's requests are text"),
-        ("data.solution_column", data.solution_column, "none, since a worked solution has only one turn"),
-        ("data.chat_template_kwargs.tools", data.chat_template_kwargs.get("tools"), "one of them"),
-    ):
-        if (environment.tools or environment.agent) and value:
-            given = json.dumps(value, default=str)
-            return f"{key} = {given} is incompatible with {environment.setting}; expected {expected}"
-    return ""

@@ -9,7 +9,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from gvm_stream.config.credentials import key_in, variable_problem
+from gvm_stream.config.credentials import key_in
 
 OPENAI_KEY = "OPENAI_API_KEY"
 
@@ -88,25 +88,3 @@ def api_key(judge: JudgeSection) -> str:
     if judge.url and judge.api_key_env:
         return key_in(judge.api_key_env, "verifier.judge.api_key_env")
     return os.environ.get(key_variable(judge), "").strip()
-
-
-def judge_problem(judge: JudgeSection) -> str:
-    """Return a sentence about the first missing or wrong key, or an empty string. It quotes no secret."""
-    if "api-version=" in judge.url:
-        return "verifier.judge.url has an api-version; expected Azure's form https://NAME.openai.azure.com/openai/v1"
-    if re.search(r"^[^/]*(//)?[^/]*@|\?", judge.url):
-        return (
-            "verifier.judge.url has credentials or a query; expected the key in verifier.judge.api_key_env's variable"
-        )
-    if not re.match(r"https?://[^/\s]", judge.url):
-        return f'verifier.judge.url = "{judge.url}" must be http://... or https://... for the verifier "judge"'
-    if judge.url.rstrip("/").endswith("/chat/completions"):
-        return f'verifier.judge.url = "{judge.url}": expected the base URL, without /chat/completions'
-    for key in ("model", "rubric"):
-        if not getattr(judge, key).strip():
-            return f'verifier.judge.{key} is empty; the verifier "judge" needs a text there'
-    if problem := variable_problem(judge.api_key_env, "verifier.judge.api_key_env"):
-        return problem
-    for name in sorted(judge.options.keys() & {"model", "messages", "stream", "n", "api_key"}):
-        return f"verifier.judge.options.{name} cannot be set: gvm-stream does"
-    return ""

@@ -13,7 +13,6 @@ from typing import Any, NamedTuple
 
 from gvm_stream.config import AllocationSection, SamplingSection, elimination_recipe, recommended
 from gvm_stream.config.allocation import TARGET
-from gvm_stream.config.variance_target import under_target
 from gvm_stream.errors import ConfigError
 
 
@@ -132,6 +131,8 @@ RECIPES = {
     ),
 }
 
+ADAPTING_RECIPES = (*recommended.NAMES, elimination_recipe.NAME, "single", "rloo")
+"""The recipes that take a target. The others would no longer be the methods that they are named for."""
 BELONGS_TO = {
     "allocation.options": "allocation.policy",
     "allocation.cost": "allocation.policy",
@@ -176,7 +177,7 @@ def recipe_keys(given: Mapping[str, Any]) -> dict[str, Any]:
     prompts = given.get("allocation.prompts_per_step")
     if isinstance(prompts, int) and 0 < prompts < keys.get("learner.mini_batches", 1):
         keys |= {"learner.mini_batches": prompts} | ({"learner.merge_mini_batches": False} if prompts == 1 else {})
-    keys = under_target(keys, {**given, "run.recipe": name})
+    keys = _under_target(keys, {**given, "run.recipe": name})
     replaced = {key for key, value in keys.items() if given.get(key, value) != value}
     return {key: value for key, value in keys.items() if BELONGS_TO.get(key) not in replaced}
 
@@ -202,3 +203,32 @@ def option_keys() -> dict[str, str]:
     of_recipes = {name: f"{key}.{name}" for key, options in keys if isinstance(options, dict) for name in options}
     names = *Adaptive.__struct_fields__, *Elimination.__struct_fields__
     return {name: f"allocation.options.{name}" for name in names} | of_recipes
+
+
+def _under_target(recipe: dict[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the keys of a recipe without those that a target needs at their defaults."""
+    if (
+        not given.get(TARGET)
+        or given["run.recipe"] not in ADAPTING_RECIPES
+        or recipe["allocation.policy"] == "adaptive"
+    ):
+        return recipe
+    selects = given.get("allocation.policy") == "elimination"
+    selection = () if selects else ("allocation.policy", "allocation.options", "allocation.cost")
+    replaced = ["learner.advantage", "learner.advantage_options", "learner.aggregate", *selection]
+    if recipe["allocation.coefficient"] != "rloo":
+        replaced += "allocation.coefficient", "allocation.rollouts_per_prompt", "allocation.min_rollouts"
+    return {key: value for key, value in recipe.items() if key not in replaced}
+
+
+def target_keys(keys: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the bounds on group sizes that go with these keys, whose values need not be valid."""
+    target = keys.get(TARGET)
+    least = {"allocation.min_rollouts": 1} if keys.get("allocation.policy") == "adaptive" else {}
+    rollouts = keys.get("allocation.rollouts_per_prompt", AllocationSection().rollouts_per_prompt)
+    if not (target and isinstance(target, int | float) and isinstance(rollouts, int | float)):
+        return least
+    from gvm_stream.allocator.budget import TARGET_RANGE, max_rollouts_for  # imports numpy
+
+    valid = target >= TARGET_RANGE[0] and 0 < rollouts < 2**63
+    return least | ({"allocation.max_rollouts": max_rollouts_for(rollouts, target)} if valid else {})

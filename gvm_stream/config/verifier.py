@@ -1,10 +1,9 @@
-"""The keys of the [verifier] section, and the check that each verifier has the settings that it needs."""
+"""The keys of the [verifier] section, and the parts of the reward that they name."""
 
 from __future__ import annotations
 
 import os
-import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from pathlib import PurePath
 from typing import Annotated, Any, Literal, get_args
 
@@ -12,8 +11,8 @@ import msgspec
 from msgspec import Meta
 
 from gvm_stream.config.code import CodeSection as CodeSection
-from gvm_stream.config.credentials import key_in, variable_problem
-from gvm_stream.config.judges import JudgeSection, RewardModelSection, judge_problem
+from gvm_stream.config.credentials import key_in
+from gvm_stream.config.judges import JudgeSection, RewardModelSection
 
 VerifierKind = Literal[
     "exact", "numeric", "math", "gsm8k", "choice", "regex", "json", "code", "reasoning_gym", "python", "http", "format",
@@ -228,9 +227,6 @@ FUNCTION = "python:"
 ANSWER_KINDS = frozenset(VERIFIER_KINDS) - {"python", "http", "format", "agent", *MODEL_KINDS}
 """Verifiers that give 1 for a right answer and 0 for a wrong one."""
 
-_NAME = r"[^\W\d]\w*(\.[^\W\d]\w*)*"
-_FUNCTION = re.compile(rf"({_NAME}|.+\.py):{_NAME}")
-
 
 def used_kinds(verifier: VerifierSection) -> tuple[str, ...]:
     """Return the verifiers of rows that do not name a verifier of their own."""
@@ -275,78 +271,3 @@ def with_function_files(verifier: VerifierSection, change: Callable[[str], str])
         functions=functions,
         reward_model=models,
     )
-
-
-def reward_problem(verifier: VerifierSection, *, other_parts: bool) -> str:
-    """Return a sentence about keys that do not add up to a reward with a success, or an empty string. `other_parts` is
-    true if an environment or the rows decide how responses are judged."""
-    weights, functions = verifier.weights, verifier.functions
-    if functions and (verifier.function or "python" in weights):
-        other = f'verifier.function = "{verifier.function}"' if verifier.function else "verifier.weights.python"
-        return f"{other} has no effect beside verifier.functions: give each function its weight there"
-    if functions and not weights and verifier.kind not in ("exact", "python"):
-        return (
-            f'verifier.kind = "{verifier.kind}" has no effect beside verifier.functions: add it to them with '
-            f'verifier.weights = {{ {verifier.kind} = 1.0 }}, or set it to "python"'
-        )
-    if ":" in verifier.kind and weights:
-        return f'verifier.kind = "{verifier.kind}" has no effect beside verifier.weights: leave one of them out'
-    if verifier.options and ":" not in verifier.kind:
-        return f'verifier.options = {verifier.options} are for a class as module:Class, not for "{verifier.kind}"'
-    if len(functions_of(verifier)) < len(functions):
-        return f"verifier.functions = {functions} has two functions with the same names of file and function"
-    if verifier.function_kwargs and not functions_of(verifier):
-        return f"verifier.function_kwargs = {verifier.function_kwargs} has no effect without verifier.function"
-    return "" if other_parts else _success_problem(verifier)
-
-
-def _success_problem(verifier: VerifierSection) -> str:
-    kinds, threshold = used_kinds(verifier), verifier.success_threshold
-    built_in = set(kinds) <= {*ANSWER_KINDS, "format"}
-    summands = [*verifier.weights, *functions_of(verifier)]
-    parts = summands if verifier.weights or len(summands) > 1 else [*kinds] if built_in else []
-    if parts and verifier.success and not any(f"{verifier.success}.".startswith(f"{part}.") for part in parts):
-        return f'verifier.success = "{verifier.success}" must be a part of the reward: {", ".join(parts)}'
-    weights = [1.0] if verifier.success or not verifier.weights else verifier.weights.values()
-    low, high = sum(min(weight, 0) for weight in weights), sum(max(weight, 0) for weight in weights)
-    if built_in and threshold != "auto" and not low < threshold <= high:
-        return f"verifier.success_threshold = {threshold:g} must be above {low:g} and at most {high:g}, as rewards are"
-    return ""
-
-
-def verifier_problem(verifier: VerifierSection, kinds: Iterable[str]) -> str:
-    """Return a sentence about the first missing or wrong setting that one of `kinds` needs, or an empty string if all
-    are right."""
-    for kind in kinds:
-        if kind in ("regex", "format"):
-            key = "answer" if kind == "regex" else "format"
-            if problem := _pattern_problem(f"verifier.patterns.{key}", getattr(verifier.patterns, key), kind):
-                return problem
-        elif kind == "python":
-            for path in verifier.functions or [verifier.function]:
-                if not _FUNCTION.fullmatch(path):
-                    key = "verifier.functions:" if verifier.functions else "verifier.function ="
-                    return f'{key} "{path}" must be module:function for the verifier "python", or path/file.py:function'
-        elif kind == "judge" and (problem := judge_problem(verifier.judge)):
-            return problem
-        elif kind == "reward_model" and not verifier.reward_model.paths:
-            return (
-                'verifier.reward_model.paths is empty; the verifier "reward_model" needs a model with its weight there'
-            )
-        elif kind == "http" and not re.match(r"https?://[^/\s]", verifier.http.url):
-            return (
-                f'verifier.http.url = "{verifier.http.url}" must be http://... or https://... for the verifier "http"'
-            )
-        elif kind == "http" and (problem := variable_problem(verifier.http.api_key_env, "verifier.http.api_key_env")):
-            return problem
-    return ""
-
-
-def _pattern_problem(key: str, pattern: str, kind: str) -> str:
-    if not pattern:
-        return f'{key} is empty; the verifier "{kind}" needs a regular expression there'
-    try:
-        re.compile(pattern)
-    except (re.error, OverflowError, RecursionError) as error:
-        return f'{key} = "{pattern}" is not a regular expression: {error}'
-    return ""

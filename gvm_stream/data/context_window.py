@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from gvm_stream.checks.before_start import check_room
 from gvm_stream.config import Config
+from gvm_stream.config.rules import refuse
+from gvm_stream.config.rules.model import room
 from gvm_stream.data.prompts import Prompt
 from gvm_stream.errors import ModelError
 from gvm_stream.models.files import base_of, max_positions, split_revision, text_settings
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
 
 def require_room(config: Config) -> None:
     """Raise ConfigError if the longest prompt and the longest response together exceed the model's context window."""
-    check_room(config, context_window(config))
+    refuse(room(config, context_window(config)))
 
 
 def context_window(config: Config) -> int | None:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from gvm_stream.checks.groups import group_problem
 from gvm_stream.config import Config
 from gvm_stream.config.verifier import FUNCTION, used_kinds
+from gvm_stream.methods.whole_groups import group_problem
 from gvm_stream.verify.parts.comparing import JudgedPrompt, comparing_parts
 from gvm_stream.verify.reward_function import function_forms
 

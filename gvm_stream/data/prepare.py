@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from gvm_stream.checks.groups import group_problem
 from gvm_stream.config import Config, DataSection, VerifierSection
 from gvm_stream.config.data import PromptSource, prompt_sources
 from gvm_stream.config.file import read_written
@@ -39,6 +38,7 @@ from gvm_stream.environments.tools.functions import data_with_tools
 from gvm_stream.errors import ConfigError, DataError, GvmStreamError
 from gvm_stream.images.ids import image_ids
 from gvm_stream.images.store import IMAGES, ImageStore
+from gvm_stream.methods.whole_groups import group_problem
 from gvm_stream.models.tokens import load_tokenizer as load_tokenizer
 from gvm_stream.processes.program import run_program
 from gvm_stream.processes.system import PARENT, end_with_parent

@@ -9,8 +9,9 @@ from inspect import isfunction, signature
 from typing import Any, Literal, TypeVar
 
 from gvm_stream.config import Config
-from gvm_stream.config.method_rules import built_in_estimators, check_methods, trains_on_every_rollout
 from gvm_stream.config.rollout_cost import max_cost, max_sampling_cost
+from gvm_stream.config.rules import refuse, table
+from gvm_stream.config.rules.learner import built_in_estimators, trains_on_every_rollout
 from gvm_stream.errors import ConfigError
 from gvm_stream.estimators.advantages import ADVANTAGES, Advantage
 from gvm_stream.estimators.losses import LOSSES, Loss
@@ -32,6 +33,7 @@ from gvm_stream.methods.gvpo import GvpoMethod
 from gvm_stream.methods.measured_advantage import MeasuredAdvantageMethod
 from gvm_stream.methods.router_shift import RouterShiftMethod
 from gvm_stream.methods.solution_prefix import SolutionPrefixMethod
+from gvm_stream.models.dtypes import runs_in_float16
 from gvm_stream.user_code import import_class
 
 __all__ = [
@@ -132,7 +134,7 @@ def load_methods(config: Config, user_code: Literal["none", "shared", "all"]) ->
             loss = LOSSES.make(learner.loss, learner.loss_options)
         own = [_own_method(path) for path in config.run.methods if user_code != "none"]
         methods = Methods(config, advantage, loss, own)
-        check_methods(config, advantage, loss)
+        refuse(table.with_estimators(config, advantage, loss))
         for method in methods.all:
             method.validate()
     except ValueError as error:
@@ -143,6 +145,22 @@ def load_methods(config: Config, user_code: Literal["none", "shared", "all"]) ->
         given = f'learner.advantage = "{learner.advantage}" or run.methods = {list(config.run.methods)}'
         raise ConfigError(f"a class of {given} does not fit its base class: {error!r}") from error
     return methods
+
+
+def check_user_classes(config: Config) -> None:
+    """Apply the rules about the user's policy and advantage, which are not imported when a configuration is read."""
+    methods = load_methods(config, "shared")
+    refuse(table.with_user_classes(config, methods.advantage, methods.max_cost))
+
+
+def models_of(config: Config) -> dict[str, str]:
+    """Return the sources of the models that the learner loads, by their keys."""
+    return {"model.path": config.model.source} | load_methods(config, "shared").models()
+
+
+def float16_suits(config: Config) -> bool:
+    """Return whether the policy, and every other model that the learner loads, can be computed in float16."""
+    return all(runs_in_float16(source) for source in models_of(config).values())
 
 
 def _own_method(path: str) -> type[Method]:

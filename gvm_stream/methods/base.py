@@ -16,7 +16,8 @@ import numpy as np
 from gvm_stream.allocator import ClosedGroup, OnlineAllocator, Scored, WorkItem
 from gvm_stream.allocator.arrays import Floats
 from gvm_stream.config import Config
-from gvm_stream.config.method_rules import require_single_turn, require_whole_responses
+from gvm_stream.config.rules import refuse
+from gvm_stream.config.rules.learner import single_turn, whole_responses
 from gvm_stream.estimators.base import Advantage, Group
 from gvm_stream.estimators.losses import Loss, Responses
 from gvm_stream.sample import Int32, Sample, SampleGroup, SampleKey
@@ -95,7 +96,7 @@ class RequestMethod(Method):
     advantage as `Group.answers`: first those of `prompt_requests`, then those of `response_requests`."""
 
     def validate(self) -> None:
-        require_single_turn(self.config)
+        refuse(single_turn(self.config), ValueError)
 
     def max_extra_tokens(self) -> Sequence[int]:
         """Return `max_tokens` of every extra request that a rollout can have."""
@@ -222,4 +223,4 @@ class LearnerMethod(Method):
 
     def require_whole_responses(self) -> None:
         """Raise ValueError in a run with an environment, where a response may be several rows."""
-        require_whole_responses(self.config)
+        refuse(whole_responses(self.config), ValueError)

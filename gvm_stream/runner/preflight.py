@@ -1,4 +1,7 @@
-"""The one check by which `config`, `doctor` and `run` refuse an invalid run, before a process starts."""
+"""The one check by which `config`, `doctor`, `init` and `run` refuse an invalid run, before a process starts.
+
+It applies the rules of `config/rules/table.py`, and then tries the rewards and the parts of producer and learner.
+"""
 
 from __future__ import annotations
 
@@ -7,22 +10,15 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
-from gvm_stream.checks.before_start import (
-    check_models,
-    check_settings,
-    check_user_classes,
-    models_of,
-    named_kinds,
-)
-from gvm_stream.checks.groups import group_problem
-from gvm_stream.checks.unused import unused_keys
 from gvm_stream.config import Config
-from gvm_stream.config.variance_target import budget_warnings
+from gvm_stream.config.rules import refuse, table
+from gvm_stream.config.rules.rewards import named_kinds
 from gvm_stream.config.verifier import functions_of
 from gvm_stream.environments.tools.check import check_tools
 from gvm_stream.errors import ConfigError, ModelError
 from gvm_stream.gpu_info import check_driver
-from gvm_stream.methods import load_methods
+from gvm_stream.methods import check_user_classes, load_methods, models_of
+from gvm_stream.methods.whole_groups import group_problem
 from gvm_stream.models.files import is_adapter, text_settings
 
 if TYPE_CHECKING:
@@ -42,54 +38,29 @@ def preflight(config: Config, *, learner_only: bool = False) -> None:
     machine need not have the user's policy, verifier and engine."""
     if config.learner.device != "cpu" or (config.producer.may_use_gpu and not learner_only):
         check_driver()
+    refuse(table.before_start(config))
     if config.learner.weights_dir not in ("", "auto"):
         from gvm_stream.weights.host_cache import check_root
 
-        if not config.learner.weights_dir.startswith(("/", "~/")):
-            given = f'learner.weights_dir = "{config.learner.weights_dir}"'
-            raise ConfigError(f'{given}: expected "auto", "" or a path that begins with / or ~/')
         check_root(config.learner.weights_dir, "learner.weights_dir")
     try:
-        check_settings(config)
-        check_models(config)
+        refuse(table.with_models(config, models_of(config)))
         if not learner_only:
             check_user_classes(config)
-            _check_rewards(config)
-            check_tools(config)
-        if ":" in config.verifier.kind and not learner_only:
-            from gvm_stream.verify.external import own_verifier
-
-            own_verifier(config.verifier)
-        if ":" in config.producer.engine and not learner_only:
-            from gvm_stream.producers.engines.base import own_engine
-
-            own_engine(config.producer.engine, images=config.data.images)
-        methods = load_methods(config, "all")
-        if config.learner.split_groups and methods.first_pass:
-            raise ConfigError(
-                f'learner.split_groups = true is incompatible with learner.advantage = "{config.learner.advantage}" '
-                f'and learner.loss = "{config.learner.loss}", which compare a whole group in each step; expected false'
-            )
-        for method in methods.learner:
-            method.validate_models(partial(_skeleton, config.model.source))
-        for key, source in models_of(config).items():
-            kind = text_settings(source).get("model_type")
-            learner = config.learner
-            parts = key == "model.path" and (
-                learner.lora_rank or ":" in learner.optimizer or learner.attention == "sdpa"
-            )
-            if kind and (parts or kind not in TESTED or is_adapter(source)):  # importing torch takes seconds
-                _assemble(config, key, source)
+            _try_rewards(config)
+            _try_producer(config)
+        _try_learner(config)
     except ModelError as error:
         raise ConfigError(error.args[0]) from error
-    for sentence in (*unused_keys(config), *budget_warnings(config)):
+    for sentence in table.warnings(config):
         log.warning("%s", sentence)
 
 
-def _check_rewards(config: Config) -> None:
+def _try_rewards(config: Config) -> None:
     verifier, kinds = config.verifier, set() if config.environment.id else named_kinds(config)
-    comparing = ["judge"] * ("judge" in kinds and verifier.judge.mode == "rank")
-    comparing += functions_of(verifier) if "python" in kinds and verifier.group is True else ()
+    comparing = ["judge"] if "judge" in kinds and verifier.judge.mode == "rank" else []
+    if "python" in kinds and verifier.group is True:
+        comparing += functions_of(verifier)
     if problem := group_problem(config, comparing):
         raise ConfigError(problem)
     if "reward_model" in kinds:
@@ -98,6 +69,36 @@ def _check_rewards(config: Config) -> None:
 
         for sentence in check_reward_models(verifier.reward_model) + cpu_warnings(config):
             log.warning("%s", sentence)
+
+
+def _try_producer(config: Config) -> None:
+    """Load the user's tools, verifier and engine."""
+    check_tools(config)
+    if ":" in config.verifier.kind:
+        from gvm_stream.verify.external import own_verifier
+
+        own_verifier(config.verifier)
+    if ":" in config.producer.engine:
+        from gvm_stream.producers.engines.base import own_engine
+
+        own_engine(config.producer.engine, images=config.data.images)
+
+
+def _try_learner(config: Config) -> None:
+    learner, methods = config.learner, load_methods(config, "all")
+    if learner.split_groups and methods.first_pass:
+        raise ConfigError(
+            f'learner.split_groups = true is incompatible with learner.advantage = "{learner.advantage}" '
+            f'and learner.loss = "{learner.loss}", which compare a whole group in each step; expected false'
+        )
+    for method in methods.learner:
+        method.validate_models(partial(_skeleton, config.model.source))
+    has_parts = learner.lora_rank or ":" in learner.optimizer or learner.attention == "sdpa"
+    for key, source in models_of(config).items():
+        kind = text_settings(source).get("model_type")
+        in_doubt = (key == "model.path" and has_parts) or kind not in TESTED or is_adapter(source)
+        if kind and in_doubt:  # importing torch takes seconds
+            _assemble(config, key, source)
 
 
 def _skeleton(source: str) -> PreTrainedModel | None:

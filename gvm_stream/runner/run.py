@@ -28,13 +28,13 @@ from gvm_stream.broker.resuming import (
     resume_notices,
     unfinished_notice,
 )
-from gvm_stream.checks.before_start import runs_programs
 from gvm_stream.config import Config, StreamSection
 from gvm_stream.config.credentials import OWN_OPTIONS, require_no_secrets
 from gvm_stream.config.dotted_keys import values_of
 from gvm_stream.config.file import Resolved, written
 from gvm_stream.config.judges import api_key
 from gvm_stream.config.origins import Origins
+from gvm_stream.config.rules.rewards import runs_programs
 from gvm_stream.config.verifier import service_token
 from gvm_stream.display.progress import NO_EXTRA, ExtraOutput, Progress
 from gvm_stream.errors import ConfigError, DataError, StreamError, plain

@@ -12,7 +12,8 @@ from typing import Annotated
 import msgspec
 
 from gvm_stream.config import VerifierSection
-from gvm_stream.config.verifier import used_kinds, verifier_problem
+from gvm_stream.config.rules.rewards import verifier_problem
+from gvm_stream.config.verifier import used_kinds
 from gvm_stream.dependencies.installed import install_advice
 from gvm_stream.errors import ConfigError
 from gvm_stream.verify import code

@@ -16,7 +16,8 @@ from types import TracebackType
 import anyio
 from msgspec.structs import replace
 
-from gvm_stream.config.verifier import MODEL_KINDS, VerifierSection, used_kinds, verifier_problem
+from gvm_stream.config.rules.rewards import verifier_problem
+from gvm_stream.config.verifier import MODEL_KINDS, VerifierSection, used_kinds
 from gvm_stream.verify import rules
 from gvm_stream.verify.outages.errors import ScoredResponses
 from gvm_stream.verify.outages.watch import OutageWatch

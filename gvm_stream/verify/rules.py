@@ -12,7 +12,8 @@ from itertools import chain
 from msgspec.structs import replace
 
 from gvm_stream.config import OverlongSection, VerifierSection
-from gvm_stream.config.verifier import ANSWER_KINDS, MODEL_KINDS, used_kinds, verifier_problem
+from gvm_stream.config.rules.rewards import verifier_problem
+from gvm_stream.config.verifier import ANSWER_KINDS, MODEL_KINDS, used_kinds
 from gvm_stream.verify.answers import NO_MARKER, UnreadableGold, answer_text, exact, regex, response_format, unreadable
 from gvm_stream.verify.choice import choice
 from gvm_stream.verify.code import verify_code

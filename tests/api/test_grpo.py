@@ -21,9 +21,9 @@ from gvm_stream.api.calls import CALL
 from gvm_stream.api.model_objects import origin_of
 from gvm_stream.api.trl_notes import NOTES, differences
 from gvm_stream.broker.resuming import SPOOL
-from gvm_stream.checks.unused import unused_keys
 from gvm_stream.config.dotted_keys import defaults, nested
 from gvm_stream.config.file import parse_config
+from gvm_stream.config.rules.unused import unused_keys
 from gvm_stream.config.trl_fields import IGNORED, RENAMED, TRL_NAMES, UNSUPPORTED, GrpoArguments
 from gvm_stream.data.groups import always_whole_groups
 from gvm_stream.errors import ConfigError

@@ -9,8 +9,8 @@ from msgspec.structs import replace
 
 from gvm_stream.broker.recovery import initial_state, recover
 from gvm_stream.broker.run_length import spent
-from gvm_stream.checks.groups import group_problem
 from gvm_stream.config.file import parse_config
+from gvm_stream.methods.whole_groups import group_problem
 from tests.support.desk import Desk, producer
 from tests.support.scripted_peers import prompt_set, rollout_of
 

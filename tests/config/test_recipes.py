@@ -8,13 +8,13 @@ import msgspec
 import pytest
 
 from gvm_stream.allocator import OnlineAllocator, Scored
-from gvm_stream.checks.unused import unused_keys
 from gvm_stream.cli import main
 from gvm_stream.config import AllocationSection, Config
 from gvm_stream.config.allocator_settings import allocator_settings
 from gvm_stream.config.dotted_keys import values_of
 from gvm_stream.config.file import load_config, parse_config, written
 from gvm_stream.config.recipes import RECIPES
+from gvm_stream.config.rules.unused import unused_keys
 from gvm_stream.errors import ConfigError
 from gvm_stream.runner.setup.decisions import decide
 from tests.support import ROOT

@@ -2,12 +2,12 @@ import re
 
 import pytest
 
-from gvm_stream.checks.groups import group_problem
-from gvm_stream.checks.unused import unused_keys
 from gvm_stream.config.allocator_settings import allocator_settings
 from gvm_stream.config.file import load_config
-from gvm_stream.config.variance_target import budget_warnings
+from gvm_stream.config.rules.allocation import variance_budget
+from gvm_stream.config.rules.unused import unused_keys
 from gvm_stream.errors import ConfigError
+from gvm_stream.methods.whole_groups import group_problem
 from tests.support import ROOT
 
 EXAMPLE = ROOT / "examples" / "variance_target.toml"
@@ -51,5 +51,5 @@ def test_rewards_that_compare_responses_are_refused_only_if_rounds_are_asked_for
 
 def test_the_budget_variance_warns_of_an_aggregate_that_it_does_not_plan_for():
     file, budget = ROOT / "examples" / "arithmetic_groups.toml", "allocation.budget=variance"
-    assert "token_mean" in "".join(budget_warnings(load_config(file, [budget])))
-    assert not list(budget_warnings(load_config(file, [budget, "learner.aggregate=seq_sum"])))
+    assert "token_mean" in "".join(variance_budget(load_config(file, [budget])))
+    assert not list(variance_budget(load_config(file, [budget, "learner.aggregate=seq_sum"])))

@@ -20,7 +20,6 @@ from pyarrow import parquet
 import gvm_stream
 from gvm_stream.api.arguments import Arguments, translate
 from gvm_stream.api.inputs import data_source
-from gvm_stream.checks.before_start import check_models
 from gvm_stream.config import DataSection, VerifierSection
 from gvm_stream.config.data import prompt_sources
 from gvm_stream.config.file import parse_config
@@ -39,6 +38,7 @@ from gvm_stream.runner.setup.decisions import decide
 from gvm_stream.verify.reward_function import call
 from gvm_stream.verify.verdict import VerifyItem
 from tests.support.families import TOKENIZER, VISION_FAMILIES, save_family
+from tests.support.rules import check_models
 from tests.support.vision import Seeing, picture, png
 
 A, B = picture(0), picture(1, (32, 64))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from gvm_stream.checks.unused import unused_keys
+from gvm_stream.config.rules.unused import unused_keys
 from gvm_stream.data.chat_template import PromptEncoder
 from gvm_stream.environments.tools.functions import data_with_tools
 from gvm_stream.errors import ConfigError

@@ -11,7 +11,6 @@ from peft import PeftModel
 from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM, BitsAndBytesConfig
 
-from gvm_stream.checks.before_start import check_models
 from gvm_stream.commands.eval_weights import as_whole_model
 from gvm_stream.config import EvalSection
 from gvm_stream.config.file import parse_config
@@ -28,6 +27,7 @@ from gvm_stream.models.quantized_layers import dequantize, quantizable_layers, q
 from gvm_stream.runner.export import export
 from gvm_stream.wire.messages import Evaluated
 from tests.support.families import FAMILIES, VISION_FAMILIES, save_family
+from tests.support.rules import check_models
 from tests.support.tiny_models import save_tiny_model
 from tests.support.trees import assert_same, weight_change
 

@@ -59,7 +59,7 @@ def machine(name, count, size, gib=0):
         for module in (placement, gpu_settings):
             known = {"shape_of": lambda path: QWEN.get(size, size), "total_memory": lambda: (gib or each * count) << 30}
             stack.enter_context(patch.multiple(module, **known))
-        stack.enter_context(patch("gvm_stream.checks.engine.find_spec"))  # as with the extra `vllm`
+        stack.enter_context(patch("gvm_stream.config.rules.engine.find_spec"))  # as with the extra `vllm`
         yield [gpu._replace(number=str(number)) for number in range(count)]
 
 

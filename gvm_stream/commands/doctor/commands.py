@@ -37,9 +37,10 @@ def add_command(parser: argparse.ArgumentParser) -> None:
 
 def checks(config: Config | None) -> Mapping[str, Check]:
     """Return all checks by name. Without a configuration, these are only the checks of the machine."""
-    from gvm_stream.checks.before_start import models_of, runs_programs
     from gvm_stream.commands.doctor import content, engines, machine, memory, network, reward, trial
+    from gvm_stream.config.rules.rewards import runs_programs
     from gvm_stream.config.verifier import used_kinds
+    from gvm_stream.methods import models_of
 
     devices = (config.learner.device, config.producer.device) if config else ()
     needs_sandbox = config is not None and (runs_programs(config) or bool(config.data.verifier_column))
@@ -115,14 +116,15 @@ def _extras(config: Config) -> list[str]:
 def _doctor(options: argparse.Namespace, overrides: list[str]) -> int:
     import msgspec
 
-    from gvm_stream.checks.before_start import check_settings
     from gvm_stream.commands.verify.commands import escape_foreign_characters
     from gvm_stream.config.file import load_config
+    from gvm_stream.config.rules import refuse
+    from gvm_stream.config.rules.table import before_start
 
     escape_foreign_characters()
     config = load_config(config_path(options), overrides) if options.file or options.config else None
     if config is not None:
-        check_settings(config)
+        refuse(before_start(config))
     findings: dict[str, Finding] = {}
     for name, check in checks(config).items():
         findings[name] = check()

@@ -165,7 +165,8 @@ def _check(options: argparse.Namespace, overrides: list[str]) -> int:
 
 def _encoder(config: Config) -> PromptEncoder | None:
     """Return the prompt encoder, or None if the model's tokenizer is not on this machine."""
-    from gvm_stream.checks.before_start import check_template
+    from gvm_stream.config.rules import refuse
+    from gvm_stream.config.rules.data import chat_template
     from gvm_stream.data.chat_template import PromptEncoder
     from gvm_stream.data.prepare import load_tokenizer, without_torch
     from gvm_stream.environments.tools.functions import data_with_tools
@@ -179,7 +180,7 @@ def _encoder(config: Config) -> PromptEncoder | None:
             tokenizer = load_tokenizer(config.model.source, download=False)
     except ModelError:
         return None
-    check_template(config)
+    refuse(chat_template(config))
     return PromptEncoder(tokenizer, data, source=config.model.source)
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from torch import nn
 from torch.optim import Optimizer
 
-from gvm_stream.checks.before_start import check_learner
 from gvm_stream.config import LearnerSection
 from gvm_stream.learner.gradient_noise import GradientNoise
 from gvm_stream.learner.optimizers.adamw import make_optimizer
@@ -24,7 +23,6 @@ def make_optimizers(model: nn.Module, learner: LearnerSection) -> Optimizers:
     options."""
     if ":" in learner.optimizer:
         return ImportedOptimizer(model, learner)
-    check_learner(learner)
     if learner.optimizer == "adamw":
         return Optimizers(make_optimizer(model, learner))
     own: Optimizer
@@ -39,8 +37,7 @@ def make_optimizers(model: nn.Module, learner: LearnerSection) -> Optimizers:
 
 
 def make_average(model: nn.Module, learner: LearnerSection) -> Average | None:
-    """Create the average of the weights, if there is to be one. Raise ConfigError if there are to be two."""
-    check_learner(learner)
+    """Create the average of the weights, if there is to be one."""
     if learner.bema:
         return BiasCorrectedAverage(model, learner.bema, learner.bema_correction)
     return WeightAverage(model, learner.average) if learner.average else None

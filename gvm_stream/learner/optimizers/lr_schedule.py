@@ -6,7 +6,6 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
-from gvm_stream.checks.before_start import check_learner
 from gvm_stream.config import Config, LearnerSection
 from gvm_stream.learner.step_metrics import StepMetrics
 from gvm_stream.wire.messages import NoiseStats
@@ -30,12 +29,10 @@ class LearningRates:
     """
 
     def __init__(self, config: Config) -> None:
-        """Raise ConfigError if the signal is needed and never measured."""
         self._learner, self._planned = config.learner, config.run.steps
         self._steps = self._planned * config.learner.mini_batches
         self._position: float | None = None
         self._signal = self._total = 0.0
-        check_learner(config.learner)
 
     def move_to(self, batches: float, of: int = 0) -> None:
         """Set the position in the schedule: the number of batches done, `of` a total (0: `run.steps`), skipped ones

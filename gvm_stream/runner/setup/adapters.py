@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from gvm_stream.checks.engine import adapter_problem
 from gvm_stream.config import Config, step_budget
+from gvm_stream.config.rules.engine import adapter_problem
 from gvm_stream.gpu_info import Gpu
 from gvm_stream.models.quantization import trained_on
 from gvm_stream.runner.gpus.fitting import LORA_RANK, changed

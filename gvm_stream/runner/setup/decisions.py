@@ -12,13 +12,14 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from gvm_stream.checks.before_start import check_template, needs_bfloat16_on_vllm
-from gvm_stream.checks.engine import kept_message_mib
 from gvm_stream.config import BUDGETS, Config, DataSection, VerifierSection
 from gvm_stream.config.data import prompt_sources
 from gvm_stream.config.engine import TINY, TRANSFORMERS_MAX_TOKENS, best_engine
 from gvm_stream.config.overrides import AnyOverrides
 from gvm_stream.config.recipes import DEFAULT_RECIPE, RECIPES
+from gvm_stream.config.rules import refuse
+from gvm_stream.config.rules.data import chat_template
+from gvm_stream.config.rules.engine import kept_message_mib, needs_bfloat16_on_vllm
 from gvm_stream.config.verifier import MODEL_KINDS, used_kinds
 from gvm_stream.data.chat_template import PromptEncoder
 from gvm_stream.data.check import Problem
@@ -115,7 +116,7 @@ def decide(model: str, data: str, overrides: AnyOverrides = (), *, out: Path = P
     gpus = 0 if draft.given("learner.device") == draft.given("producer.device") == "cpu" else torch.cuda.device_count()
     own_engine = "producer.engine" in draft
     decide_machine(draft, size, gpus)
-    check_template(draft.config())
+    refuse(chat_template(draft.config()))
     if rank := read_settings(source, ADAPTER).get("r"):
         draft.decide("learner.lora_rank", rank, "the model is an adapter, which is trained on; 0 would merge it")
     if draft.config().producer.uses_vllm and needs_bfloat16_on_vllm(source):

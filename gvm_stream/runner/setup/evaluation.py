@@ -7,10 +7,10 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from gvm_stream.checks.groups import MIN_GROUP
 from gvm_stream.config import Config, EvalSection
 from gvm_stream.config.verifier import used_kinds
 from gvm_stream.heldout_scores import Z95
+from gvm_stream.methods.whole_groups import MIN_GROUP
 from gvm_stream.runner.setup.draft import Draft
 from gvm_stream.runner.setup.workload import Workload
 from gvm_stream.wording import Detail

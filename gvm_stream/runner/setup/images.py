@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from gvm_stream.checks.images import IMAGE_KEYS, check_images, model_type, takes_images
 from gvm_stream.config.data import PLACEHOLDER
+from gvm_stream.config.rules import refuse
+from gvm_stream.config.rules.data import IMAGE_KEYS, images, model_type, takes_images
 from gvm_stream.data.columns import listed
 from gvm_stream.data.files import Row
 from gvm_stream.data.images.layout import COLUMNS, folder_of, holds_images, image_parts
@@ -65,7 +66,7 @@ def decide_images(draft: Draft, rows: Sequence[Row], texts: Collection[str]) -> 
         draft.decide("data.image_column", columns[0], "it holds images")
     if data.format == "raw" and "data.format" not in draft.fixed:
         draft.revise("data.format", "chat", "the chat template of the processor places the images")
-    check_images(draft.config())
+    refuse(images(draft.config()))
     return [*columns, *([data.image_column] if data.image_column else COLUMNS)]
 
 

@@ -13,8 +13,9 @@ from torch.distributed import checkpoint
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor, distribute_tensor
 
-from gvm_stream.checks import before_start
 from gvm_stream.config import LearnerSection
+from gvm_stream.config.rules import refuse
+from gvm_stream.config.rules.learner import optimisation
 from gvm_stream.errors import ConfigError
 from gvm_stream.learner.optimizers import adamw_8bit
 from gvm_stream.learner.optimizers.choice import make_optimizers
@@ -90,7 +91,7 @@ def test_one_rank_continues_the_checkpoint_of_two_as_if_it_had_made_all_steps(tm
 def test_without_bitsandbytes_the_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "bitsandbytes", None)
     with pytest.raises(ConfigError, match=r'"adamw_8bit" needs bitsandbytes: .*\[qlora\]'):
-        before_start.check_learner(LEARNER)
+        refuse(optimisation(LEARNER))
 
 
 if __name__ == "__main__":

@@ -6,11 +6,8 @@ import pytest
 import torch
 from torch import nn
 
-from gvm_stream.config import LearnerSection
-from gvm_stream.errors import ConfigError
 from gvm_stream.learner.optimizers.average import WeightAverage
 from gvm_stream.learner.optimizers.bema import BiasCorrectedAverage
-from gvm_stream.learner.optimizers.choice import make_average
 
 
 def test_the_average_forgets_where_it_began() -> None:
@@ -49,8 +46,3 @@ def test_the_bias_corrected_average_is_that_of_the_formula() -> None:
     with average.exchanged():
         assert model.weight.item() == pytest.approx(1 / 4 + 2 / 12)
     assert model.weight.item() == 2.0
-
-
-def test_two_averages_are_refused() -> None:
-    with pytest.raises(ConfigError, match=r"^learner.average = 0.9 and learner.bema = 0.5 are two averages"):
-        make_average(nn.Linear(1, 1), LearnerSection(average=0.9, bema=0.5))

@@ -72,7 +72,6 @@ def test_weight_decay_may_be_changed_when_a_run_is_resumed() -> None:
             {"optimizer": "torch.optim:SGD", "optimizer_options": {"lr": 0.1}},
             "^learner.optimizer_options.lr = 0.1: set learner.lr instead$",
         ),
-        ({"optimizer_options": {"eps": 0.1}}, r'module:Class; learner.optimizer is "adamw"$'),
     ],
 )
 def test_a_mistake_is_one_sentence_with_key_and_value(given: dict[str, Any], sentence: str) -> None:

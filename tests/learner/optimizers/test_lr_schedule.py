@@ -8,7 +8,6 @@ import torch
 from transformers import get_scheduler
 
 from gvm_stream.config import LearnerSection
-from gvm_stream.errors import ConfigError
 from gvm_stream.learner.optimizers.lr_schedule import LearningRates, rate_scale
 from gvm_stream.learner.step_metrics import StepMetrics
 from gvm_stream.wire.messages import NoiseStats
@@ -49,11 +48,6 @@ def test_the_scaled_step_is_the_best_one_on_a_parabola(distance: float, variance
     signal = (smoothness * distance) ** 2
     scale = rates((signal, variance), snr_scaling=1.0).scale(0, NONE)
     assert scale / smoothness == pytest.approx(sizes[losses.argmin()], abs=1e-4)
-
-
-def test_a_signal_that_is_never_measured_is_refused() -> None:
-    with pytest.raises(ConfigError, match=r"^learner.snr_scaling = 0.5 needs measurements .*measure_every = 0 "):
-        rates(snr_scaling=0.5, measure_every=0)
 
 
 @pytest.mark.parametrize(("warmup", "floor"), [(0, 0.1), (7, 0.35), (3, 1.0)])

@@ -11,8 +11,8 @@ import pytest
 import torch
 from msgspec.structs import replace
 
-from gvm_stream.checks.engine import adapter_problem
 from gvm_stream.config import Config, DataSection, LearnerSection, ModelSection, ProducerSection, SamplingSection
+from gvm_stream.config.rules.engine import adapter_problem
 from gvm_stream.errors import ModelError, WeightsError
 from gvm_stream.learner.lora import adapter_file, adapter_weights
 from gvm_stream.models.loading import load_base

@@ -5,9 +5,10 @@ import json
 import msgspec
 import pytest
 
-from gvm_stream.checks import engine
 from gvm_stream.config import Config, Sampling
+from gvm_stream.config.rules import engine
 from gvm_stream.errors import ConfigError
+from tests.support.rules import check_engine
 
 ADAPTER = {"producer.weights": "adapter", "learner.lora_rank": 8}
 VLLM = ADAPTER | {"producer.engine": "vllm"}
@@ -39,9 +40,9 @@ def config_of(folder, keys, family="llama"):
 )
 def test_the_refusal_names_the_setting(accepted, change, words, tmp_path, monkeypatch):
     monkeypatch.setattr(engine, "find_spec", lambda _: None)
-    engine.check_engine(config_of(tmp_path, accepted))
+    check_engine(config_of(tmp_path, accepted))
     with pytest.raises(ConfigError, match=words):
-        engine.check_engine(config_of(tmp_path, accepted | change))
+        check_engine(config_of(tmp_path, accepted | change))
 
 
 def test_only_the_transformers_engine_takes_adapters_of_any_family(tmp_path):

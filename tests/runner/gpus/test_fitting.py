@@ -10,7 +10,6 @@ from itertools import product
 
 import pytest
 
-from gvm_stream.checks.engine import check_engine
 from gvm_stream.config import step_budget
 from gvm_stream.config.file import load_config
 from gvm_stream.errors import ConfigError
@@ -30,6 +29,7 @@ from gvm_stream.sizing.memory_needs import (
 from tests.support import ROOT
 from tests.support.described_cards import CARDS, ENGINES, PAGE, QWEN, drafted, machine, table
 from tests.support.effort import effort
+from tests.support.rules import check_engine
 
 
 def example(name, *overrides):

@@ -3,11 +3,11 @@ GPUs."""
 
 import sys
 
-from gvm_stream import config
+from gvm_stream.config.rules import engine
 from gvm_stream.dependencies.unmatched import hide_unmatched
 
 hide_unmatched()
-config._has_nccl = lambda device: True
+engine._has_nccl = lambda device: True
 if {"producer", "gvm_stream.weights.nccl_sender"} & set(sys.orig_argv):
     from gvm_stream.producers.engines.vllm import environment
 

@@ -10,7 +10,8 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from gvm_stream.config import VerifierSection
-from gvm_stream.config.judges import JudgeSection, judge_problem
+from gvm_stream.config.judges import JudgeSection
+from gvm_stream.config.rules.rewards import judge_problem
 from gvm_stream.errors import ConfigError
 from gvm_stream.verify.blocking import BlockingVerifier
 from gvm_stream.verify.outages.scoring import score

@@ -10,7 +10,7 @@ from tempfile import TemporaryDirectory
 
 import torch
 
-from gvm_stream.checks.engine import vllm_holds_4_bits
+from gvm_stream.config.rules.engine import vllm_holds_4_bits
 from gvm_stream.models.files import copy_small_files
 from gvm_stream.models.loading import load_base, skeleton
 from gvm_stream.models.quantization import stored_quantization

@@ -32,9 +32,9 @@ from vllm.v1.engine import EngineCoreOutput, EngineCoreRequest, FinishReason
 from vllm.v1.engine.core_client import InprocClient
 from vllm.v1.request import Request as VllmRequest
 
-from gvm_stream.checks.before_start import check_engine_options
-from gvm_stream.checks.engine import VLLM_RANKS
 from gvm_stream.config import VLLM_TEMPERATURES, StreamSection
+from gvm_stream.config.rules import refuse
+from gvm_stream.config.rules.engine import VLLM_RANKS, vllm_options
 from gvm_stream.errors import ConfigError, DataError, ModelError, WeightsError
 from gvm_stream.gpu_info import BFLOAT16, visible_gpus
 from gvm_stream.models.dtypes import runs_in_float16
@@ -419,7 +419,7 @@ def start_vllm(
         "skip_tokenizer_init": not images,  # vLLM makes its own processor in any case
         "weight_transfer_config": WeightTransferConfig(backend=BACKEND if weights == "file" else weights),
     }
-    check_engine_options(options)
+    refuse(vllm_options(options))
     prefill = options.get(PREFILL_OPTION)
     if isinstance(prefill, int):  # before 0.35, vLLM's warm-up fails if it exceeds what all requests can have
         options = options | {PREFILL_OPTION: min(prefill, ours["max_num_seqs"] * ours["max_model_len"])}

@@ -16,7 +16,7 @@ import msgspec
 import numpy as np
 import trio
 
-from gvm_stream.checks.engine import VLLM_RANKS
+from gvm_stream.config.rules.engine import VLLM_RANKS
 from gvm_stream.credentials import hidden
 from gvm_stream.errors import ModelError
 from gvm_stream.http_replies import ENCODINGS, SERVER_BYTES, UnreadableReply, receive_body, receive_lines, scores_limit

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from gvm_stream.checks.unused import unused_keys
 from gvm_stream.config.file import load_config, parse_config
 from gvm_stream.config.overrides import apply_override
+from gvm_stream.config.rules.unused import unused_keys
 from tests.support import ROOT
 from tests.support.command_line import gvm
 

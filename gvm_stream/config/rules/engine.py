@@ -1,18 +1,24 @@
-"""Whether the engine can take adapters, hold a quantised model, and say which tokens it has kept."""
+"""Rules about the engine: how it is reached, whether it takes adapters, and whether it says which tokens it kept."""
 
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator, Mapping
 from importlib.util import find_spec
+from typing import Any
 
-from gvm_stream.config import Config
+from gvm_stream.config import VLLM_TEMPERATURES, Config
 from gvm_stream.config.sampling import max_kept
 from gvm_stream.config.stream import REPORT_BYTES
-from gvm_stream.errors import ConfigError
 from gvm_stream.models.dtypes import has_16_bits
-from gvm_stream.models.files import ADAPTER, base_of, read_settings
+from gvm_stream.models.files import ADAPTER, base_of, read_settings, text_settings
 from gvm_stream.models.quantization import stored_quantization
 
+VLLM_ARGUMENTS = {
+    *("model", "dtype", "seed", "max_num_seqs", "max_model_len", "scheduling_policy", "generation_config"),
+    *("logprobs_mode", "enable_prefix_caching", "skip_tokenizer_init", "weight_transfer_config"),
+}
+"""Arguments of vLLM that gvm-stream sets itself."""
 VLLM_RANKS = (8, 16, 32, 64, 128, 256, 320, 512)
 """Values of vLLM's `max_lora_rank`."""
 VLLM_FAMILIES = ("llama", "mistral", "qwen2", "qwen3", "qwen3_5", "gemma2", "gemma3", "gemma3_text", "granite")
@@ -20,14 +26,74 @@ VLLM_FAMILIES = ("llama", "mistral", "qwen2", "qwen3", "qwen3_5", "gemma2", "gem
 for which it finds no layer."""
 
 
-def check_engine(config: Config) -> None:
-    """Raise ConfigError if the engine cannot do what `config` asks of it."""
+def connection(config: Config) -> Iterator[str]:
+    """The options, the servers and the way of the weights must be those of the engine."""
+    producer = config.producer
+    if producer.engine_options and producer.engine != "vllm" and ":" not in producer.engine:
+        yield f'producer.engine_options are for producer.engine = "vllm", not "{producer.engine}"'
+    if bool(producer.servers) != (producer.engine == "vllm-server"):
+        yield (
+            f"producer.servers = {list(producer.servers)} must name servers with producer.engine = "
+            f'"vllm-server", and only then; producer.engine is "{producer.engine}"'
+        )
+    low, high = VLLM_TEMPERATURES
+    if producer.uses_vllm and not low <= config.sampling.temperature <= high:
+        yield (
+            f"sampling.temperature = {config.sampling.temperature:g} must lie between {low:g} and {high:g}: vLLM "
+            f'(producer.engine = "{producer.engine}") samples at no other'
+        )
+    for url in producer.servers:
+        if not url.startswith(("http://", "https://")):
+            yield f'producer.servers has "{url}", expected http://HOST:PORT or https://HOST:PORT'
+    if producer.weights == "nccl":
+        if not producer.uses_vllm:
+            yield f'producer.weights = "nccl" is for vLLM; producer.engine is "{producer.engine}"'
+        if not config.stream.nccl_address:
+            yield 'producer.weights = "nccl" needs stream.nccl_address, where the learner listens'
+
+
+def nccl(config: Config) -> Iterator[str]:
+    if config.stream.nccl_address and not _has_nccl(config.learner.device):
+        yield (
+            f'stream.nccl_address = "{config.stream.nccl_address}" needs a GPU at the learner; learner.device is '
+            f'"{config.learner.device}"'
+        )
+
+
+def _has_nccl(device: str) -> bool:
+    return device.startswith("cuda")
+
+
+def vllm_options(options: Mapping[str, Any]) -> Iterator[str]:
+    if taken := sorted(VLLM_ARGUMENTS & options.keys()):
+        yield f"producer.engine_options.{taken[0]} cannot be set: gvm-stream does"
+    overrides = options.get("hf_overrides", {})
+    if not isinstance(overrides, dict):
+        yield f"producer.engine_options.hf_overrides = {overrides!r}: expected a table"
+    if "rope_" in str(overrides):
+        yield (
+            f"producer.engine_options.hf_overrides = {overrides} would change the positions for vLLM and not for the "
+            "learner; write them into the config.json of model.path"
+        )
+
+
+def linear_attention(config: Config) -> Iterator[str]:
+    if config.producer.uses_vllm and config.model.dtype == "float32" and needs_bfloat16_on_vllm(config.model.source):
+        yield (
+            f'model.dtype = "float32" is incompatible with producer.engine = "{config.producer.engine}" for '
+            f'model.path = {config.model.path!r}: vLLM computes its linear attention in "bfloat16" only'
+        )
+
+
+def needs_bfloat16_on_vllm(source: str) -> bool:
+    return "linear_key_head_dim" in text_settings(source)
+
+
+def adapters(config: Config) -> Iterator[str]:
     if config.sends_adapters and (problem := adapter_problem(config)):
         quantized = config.model.quantized
         what = f"a model in 4 bits ({quantized})" if quantized else 'producer.weights = "adapter"'
-        raise ConfigError(f"{what} needs an engine that takes adapters, and {problem}")
-    if config.sampling.truncates and (problem := _truncation_problem(config)):
-        raise ConfigError(problem)
+        yield f"{what} needs an engine that takes adapters, and {problem}"
 
 
 def adapter_problem(config: Config) -> str:
@@ -84,23 +150,25 @@ def _vllm_on_gpu(config: Config) -> bool:
     return config.producer.engine == "vllm" and config.producer.device != "cpu"
 
 
+def kept_tokens(config: Config) -> Iterator[str]:
+    """If sampling is truncated, the engine must report the tokens that it has kept, and a message must hold them."""
+    if not config.sampling.truncates:
+        return
+    engine, sampling, limit = config.producer.engine, config.sampling.effective, config.stream.max_message_mib
+    if ":" in engine:
+        yield (
+            f'producer.engine = "{engine}" does not say which tokens sampling.top_p, top_k and min_p keep; expected '
+            "one of the built-in engines, or none of these keys"
+        )
+    if (needed := kept_message_mib(config)) > limit:
+        yield (
+            f"stream.max_message_mib = {limit} is too small for a group with {sampling.top_k} kept tokens at each of "
+            f"sampling.max_tokens = {sampling.max_tokens} positions; expected {needed}, or a smaller sampling.top_k"
+        )
+
+
 def kept_message_mib(config: Config) -> int:
     """Return the size in MiB of the largest message with a group's kept tokens; 0 if sampling is not truncated."""
     sampling = config.sampling.effective
     group_bytes = 4 * (3 + max_kept(sampling.top_k)) * sampling.max_tokens * config.allocation.usual_group
     return math.ceil((group_bytes + REPORT_BYTES) / 2**20) if config.sampling.truncates else 0
-
-
-def _truncation_problem(config: Config) -> str:
-    engine, sampling, limit = config.producer.engine, config.sampling.effective, config.stream.max_message_mib
-    if ":" in engine:
-        return (
-            f'producer.engine = "{engine}" does not say which tokens sampling.top_p, top_k and min_p keep; expected '
-            "one of the built-in engines, or none of these keys"
-        )
-    if (needed := kept_message_mib(config)) > limit:
-        return (
-            f"stream.max_message_mib = {limit} is too small for a group with {sampling.top_k} kept tokens at each of "
-            f"sampling.max_tokens = {sampling.max_tokens} positions; expected {needed}, or a smaller sampling.top_k"
-        )
-    return ""

@@ -4,12 +4,13 @@ import json
 
 import pytest
 
-from gvm_stream.checks.before_start import check_models, float16_suits
 from gvm_stream.commands.eval import evaluate
 from gvm_stream.config.file import load_config
 from gvm_stream.errors import ConfigError
 from gvm_stream.gpu_info import Gpu
+from gvm_stream.methods import float16_suits
 from gvm_stream.models.dtypes import OVERFLOWING
+from tests.support.rules import check_models
 
 GEMMA = {"model_type": "gemma3", "text_config": {"model_type": "gemma3_text"}}
 QWEN = {"model_type": "qwen2"}

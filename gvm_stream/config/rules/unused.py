@@ -1,5 +1,4 @@
-"""Keys that are accepted but have no effect beside the others. Those that are refused for it are in `on_load.py`,
-`before_start.py` and the sections."""
+"""Warnings about keys that are accepted, but have no effect beside the others."""
 
 from __future__ import annotations
 
@@ -8,12 +7,12 @@ from fnmatch import fnmatchcase
 
 from gvm_stream.allocator.policies import Capabilities
 from gvm_stream.allocator.settings import has_one_round
-from gvm_stream.checks.before_start import named_kinds
 from gvm_stream.config import Config
 from gvm_stream.config.allocator_settings import allocator_settings, capabilities_of
 from gvm_stream.config.data import prompt_sources
 from gvm_stream.config.dotted_keys import defaults, implied_keys, values_of
 from gvm_stream.config.printing import toml_value
+from gvm_stream.config.rules.rewards import named_kinds
 from gvm_stream.config.verifier import ANSWER_KINDS, VERIFIER_KINDS, used_kinds
 
 Row = tuple[str, object, str]
@@ -58,8 +57,10 @@ def _data(config: Config) -> Iterator[Row]:
     yield "data.heldout_split", not hub_heldout, 'with {data.source}; it is for "hub"'
     yield "data.heldout_share", heldout and not environment, "beside held-out prompts of their own"
     of_evaluations = "eval.prompts eval.temperature eval.top_p eval.max_tokens"
-    of_evaluations += " eval.every_steps" * bool(config.eval.every_steps)
-    of_evaluations += " eval.*samples" * (data.convention != "trl")  # a call for TRL sets them by itself
+    if config.eval.every_steps:
+        of_evaluations += " eval.every_steps"
+    if data.convention != "trl":  # a call for TRL sets them by itself
+        of_evaluations += " eval.*samples"
     yield of_evaluations, not config.evaluates, "with {data.heldout_share}, which leaves nothing to evaluate on"
     yield "data.heldout_by", environment or data.whole_rows, "with an agent or an environment, whose tasks count whole"
     yield "sampling.include_stop", not config.sampling.stops, "without sampling.stop"
