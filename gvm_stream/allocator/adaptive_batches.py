@@ -44,7 +44,11 @@ class AdaptiveBatches:
         stats, chosen = self._planner.prompt_stats(asked[order], version, rng), []
 
         def draw(odds: Floats, _: int, control_share: float) -> Selection:
-            chosen.append(self._planner.draw_by(odds, count, control_share, stats, strata[order], None))
+            chosen.append(
+                self._planner.draw_by_odds(
+                    stats, odds, count=count, control_share=control_share, strata=strata[order], shares=None
+                )
+            )
             return chosen[0]
 
         self._keep(self._planner.plan_groups(stats, strata[order], draw))
@@ -137,7 +141,7 @@ class AdaptiveBatches:
             stats, ones = self._among_recent(np.array(others), version, rng), np.ones(len(others))
             every = Selection(np.arange(len(others)), ones, ones, 0)
             found = self._planner.plan_groups(
-                stats, np.zeros(len(stats.prompts), np.int64), lambda *_: every, skips=False
+                stats, np.zeros(len(stats.prompts), np.int64), lambda *_: every, may_skip=False
             )
             plans |= zip(others, found, strict=True)
         return [plans[prompt] for prompt in asked]

@@ -431,7 +431,7 @@ class BatchAllocator:
         selection = None
         if self._weights:
             weights = self._selection_weights(positions)
-            selection = Selection(np.arange(len(positions)), 1 / weights, weights, shadows=0)
+            selection = Selection(np.arange(len(positions)), 1 / weights, weights, controls=0)
         return self._policy_planner.plan(positions, self.version, self.version, budget, selection)
 
     def _positions(self, prompts: Sequence[PromptId]) -> list[int]:

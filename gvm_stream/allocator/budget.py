@@ -16,7 +16,7 @@ class Budget(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Rollouts(Budget, frozen=True, kw_only=True, tag="rollouts"):
-    """A step takes `rollouts` per prompt on average, exactly but for the rounding of shadow-uniform groups.
+    """A step takes `rollouts` per prompt on average, exactly but for the rounding of control groups.
 
     Example:
 

@@ -78,7 +78,7 @@ def _rewards(scored: list[Scored], planner: GroupPlanner) -> list[float]:
 def learn(group: OpenGroup, planner: GroupPlanner, prompts: Prompts, version: int) -> None:
     """Add the outcomes of a group to the estimates. Retire its prompt if it is shown to be dead or solved. An assisted
     group (one whose prompt was given help, such as a part of the solution) updates costs, gradient norms and entropies,
-    but not the acceptance rate."""
+    but not the pass rate."""
     known = group.known(drained=planner.settings.on_close == "drain")
     if not known:
         return

@@ -110,7 +110,7 @@ class FixedGroups:
         if len(prompts) < settings.prompts_per_step:
             raise ValueError(f"{len(prompts)} prompts are fewer than prompts_per_step = {settings.prompts_per_step}")
         _check_policy(settings)
-        if settings.budget.rollouts < 2:  # a shadow group may have two rollouts
+        if settings.budget.rollouts < 2:  # a control group may have two rollouts
             settings = msgspec.structs.replace(settings, shadow_uniform=0.0)
         policy = None if self._adaptive else Multiples(of=settings.make_policy(), n=n)
         self.allocator = OnlineAllocator(settings, seed=seed, policy=policy, costs=costs)

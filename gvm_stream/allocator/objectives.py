@@ -99,7 +99,7 @@ Objective: TypeAlias = Own | Mean | Log | Power
 
 
 def weights(objective: Objective, mean: Floats, coefficient: Coefficient) -> Floats:
-    """Return the weights [B] of the prompts' gradient estimates, given acceptance rates `mean` [B] above 0 that are
+    """Return the weights [B] of the prompts' gradient estimates, given pass rates `mean` [B] above 0 that are
     known before sampling.
 
     The weight is f'(p) for `rloo` and `reinforce`, which estimate the gradient of p, and f'(p) p for `raft`, which

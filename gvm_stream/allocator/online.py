@@ -535,7 +535,7 @@ class OnlineAllocator:
             prompt: Id of the prompt.
 
         Returns:
-            The numbers of (successes, failures). They start over when the prompt is retired or its acceptance rate
+            The numbers of (successes, failures). They start over when the prompt is retired or its pass rate
             changes at once.
 
         Raises:
@@ -591,7 +591,7 @@ class OnlineAllocator:
 
     @property
     def gain(self) -> Gain:
-        """Token efficiency relative to uniform allocation so far, measured by the control (shadow-uniform) groups."""
+        """Token efficiency relative to uniform allocation so far, measured by the control groups."""
         return self.monitor.gain()
 
     @property
@@ -601,7 +601,7 @@ class OnlineAllocator:
 
     @property
     def by_acceptance(self) -> ByAcceptance:
-        """Rollouts, tokens and successes of groups, binned by predicted acceptance rate."""
+        """Rollouts, tokens and successes of groups, binned by predicted pass rate."""
         return self.monitor.by_acceptance
 
     @property

@@ -20,6 +20,7 @@ class PlannedGroup(NamedTuple):
     weight: float
     prior: tuple[float, float]
     shadow: bool
+    """True for a control group. This is the name that stored states and `ClosedGroup` have."""
     rule: StoppingRule | None
     between_prompt_variance: float = 0.0
     """The prompt's contribution to the variance between prompts, from `Policy.between_prompts`."""
@@ -107,7 +108,7 @@ class OpenGroup:
         self.tried = tried
         """Number of dropped groups that this one replaces."""
         self.assisted = False
-        """True if its rollouts were given a part of the answer, so that they say nothing about the acceptance rate."""
+        """True if its rollouts were given a part of the answer, so that they say nothing about the pass rate."""
         self.read = self.rounds = self.successes = self.failures = self.missing = 0
         """Counts for a stopping rule: entries and complete rounds read, and their successes, failures and missing
         verdicts."""
@@ -122,9 +123,18 @@ class OpenGroup:
 
     def plan(self) -> PlannedGroup:
         """Return the plan that the group began with."""
-        required = self.prompt, self.first, self.weight, self.prior, self.shadow, self.rule
-        optional = self.between_prompt_variance, self.sampling_prob, self.target_rule, self.preference
-        return PlannedGroup(*required, *optional)
+        return PlannedGroup(
+            prompt=self.prompt,
+            rollouts=self.first,
+            weight=self.weight,
+            prior=self.prior,
+            shadow=self.shadow,
+            rule=self.rule,
+            between_prompt_variance=self.between_prompt_variance,
+            sampling_prob=self.sampling_prob,
+            target_rule=self.target_rule,
+            preference=self.preference,
+        )
 
     def progress(self) -> TargetProgress | None:
         """Return how far the group has come towards its share of the variance target. Return None if it has no share,

@@ -115,7 +115,7 @@ class GroupPlanner(ABC):
         self.recent_rewards, self.reward_floor = RecentRewards(), RewardFloor()
         self.estimates = estimates
         self._seed = seed
-        self.shadow_share = settings.shadow_uniform
+        self.control_share = settings.shadow_uniform
         """Share of the groups that are controls on uniformly drawn prompts."""
         self.control_rollouts = settings.control_rollouts
         self.decider: Decider = self
@@ -259,7 +259,7 @@ class GroupPlanner(ABC):
     @property
     @abstractmethod
     def gain_measure(self) -> Literal["signal", "variance"] | None:
-        """The quantity by which the gain over uniform allocation is measured; None if the control (shadow-uniform)
+        """The quantity by which the gain over uniform allocation is measured; None if the control
         groups do not differ from the others."""
 
     @property

@@ -64,7 +64,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         design: One of the designs of the policy; None selects its default.
         coefficient: Gradient estimator of a prompt, which sets the variance to minimise and the coefficients of the
             rollouts.
-        objective: How prompts are weighted by their acceptance rates: `Own`, `Mean`, `Log` or `Power`.
+        objective: How prompts are weighted by their pass rates: `Own`, `Mean`, `Log` or `Power`.
         budget: What a batch may spend: `Rollouts`, `Tokens`, `Variance` or `Price`. The default is 8 rollouts for
             a prompt, but at least `min_rollouts`, and under `adaptive` at most `max_rollouts`.
         prompts_per_step: Number of prompts sampled in a training batch, unless the policy chooses that number.
@@ -82,16 +82,16 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
             `change_point` is set.
         memory_versions: Numbers of policy versions after which the fast and the slow counts of earlier groups have
             decayed to 1/e.
-        prior: Beta prior (successes, failures) of acceptance rates. The learned prior starts from it.
+        prior: Beta prior (successes, failures) of pass rates. The learned prior starts from it.
         learn_prior: True to fit the prior to the prompts seen (empirical Bayes).
-        change_point: Threshold for a change of a prompt's acceptance rate. A group resets the prompt's counts if its
+        change_point: Threshold for a change of a prompt's pass rate. A group resets the prompt's counts if its
             log Bayes factor (the prompt's posterior against the prior) is below minus this value; 0 for never.
         max_tokens: Maximum response length in tokens; None if there is no limit.
         reward_range: Rewards outside this range are refused; None accepts any finite number.
-        retire_alpha: A prompt is retired once a confidence sequence of this level shows that its acceptance rate is
+        retire_alpha: A prompt is retired once a confidence sequence of this level shows that its pass rate is
             below `dead_below` or above `solved_above`; 0 for never.
-        dead_below: Acceptance rate below which `retire_alpha` retires a prompt as hopeless.
-        solved_above: Acceptance rate above which `retire_alpha` retires a prompt as solved.
+        dead_below: Pass rate below which `retire_alpha` retires a prompt as hopeless.
+        solved_above: Pass rate above which `retire_alpha` retires a prompt as solved.
         readmit_versions: Number of policy versions after which a retired prompt comes back.
         on_close: Treatment of rollouts that are still running when a group ends early: they are cancelled, or they are
             waited for and used for the estimates only.

@@ -257,7 +257,7 @@ class ClosedGroup(Struct, frozen=True, kw_only=True, gc=False):
     weight: float
     """Weight of the prompt in the objective. It does not depend on the number of rollouts."""
     prior: tuple[float, float]
-    """Beta parameters (successes, failures) of the prompt's acceptance rate. They come from earlier groups only, so a
+    """Beta parameters (successes, failures) of the prompt's pass rate. They come from earlier groups only, so a
     baseline may use them."""
     members: tuple[Member, ...]
     successes: int
@@ -268,7 +268,7 @@ class ClosedGroup(Struct, frozen=True, kw_only=True, gc=False):
     tokens: int
     """Number of tokens that the group took, including those of rollouts that do not count."""
     shadow: bool
-    """True for a control (shadow-uniform) group, which gets the mean group size whatever the policy says."""
+    """True for a control group, which gets the mean group size whatever the policy says."""
     exit: Exit
     reason: str
     """Why the group was closed, such as "stopped after 6 rollouts: needed size reached"."""

@@ -18,14 +18,12 @@ from gvm_stream.allocator.adaptive.baseline import PriorBaseline
 from gvm_stream.allocator.adaptive.curriculum import curriculum_weights
 from gvm_stream.allocator.adaptive.feedback import CurriculumState
 from gvm_stream.allocator.adaptive.rule import Candidates, Forecast, TargetRule
-from gvm_stream.allocator.adaptive.variance import predicted_variance
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.open_group import OpenBatch, OpenGroup, PlannedGroup
 from gvm_stream.allocator.planner import PRIOR_SAMPLE, GroupCoefficients
 from gvm_stream.allocator.policies.base import PromptStats
 from gvm_stream.allocator.prompts import Prompts
 from gvm_stream.allocator.selection.draw import SELECTION_STREAM
-from gvm_stream.allocator.selection.states import prompt_states
 from gvm_stream.allocator.statistics.reward_scale import MIN_ALIKE, MIN_MIXED, TOLERANCE, WINDOW, RecentRewards
 from gvm_stream.allocator.statistics.sampling_variance import GroupVariance, SampledGroup
 from gvm_stream.allocator.types import ClosedGroup, Member
@@ -141,7 +139,7 @@ class FirstAdaptivePlanner(SecondAdaptivePlanner):
         pass_or_fail, k = rewards.binary and rewards.gap > 0, stats.grad_sq_norm_success / stats.grad_sq_norm_failure
         fewest = min(max(stats.min_rollouts, 1 if pass_or_fail and not self._whole_groups else 2), stats.max_rollouts)
         candidates = FirstCandidates(
-            variance=stats.weight**2 * np.array([predicted_variance(slopes, one.predictors()) for one in evidence]),
+            variance=stats.weight**2 * self.feedback.model.predict(evidence),
             cost=stats.cost,
             prompt_cost=stats.group_cost,
             prior_strength=np.array([one.a + one.b for one in evidence]) * (pass_or_fail or fewest == 1),
@@ -154,25 +152,21 @@ class FirstAdaptivePlanner(SecondAdaptivePlanner):
         )
         scale, count = self._scale_and_count(FirstForecast(*candidates.forecast(smallest=0.25)), stats)
         keep_probs, curriculum = candidates.keep_probs(scale), candidates.curriculum
-        odds, control_share = curriculum * keep_probs, self.shadow_share * (stats.max_rollouts > 1)
-        drawn = self.draw.select(lambda i: odds[i] / odds[i].max(), count, strata, shares, control_share, stats.rng)
-        self.draw.count_skipped(drawn, prompt_states(stats.posterior, stats.groups, stats.grades), stats.cost)
-        rounds, between_prompts, groups = (
-            self.capabilities.design == "sequential",
-            self.policy.between_prompts(stats),
-            [],
-        )
+        odds, control_share = curriculum * keep_probs, self.control_share * (stats.max_rollouts > 1)
+        drawn = self.draw_by_odds(stats, odds, count=count, control_share=control_share, strata=strata, shares=shares)
+        rounds, between_prompts = self.capabilities.design == "sequential", self.policy.between_prompts(stats)
+        groups = []
         for place, i in enumerate(drawn.indices.tolist()):
             sampling_prob = float(drawn.sampling_probs[place])
             known, weight, offset = evidence[i], float(stats.weight[i]), -stats.rng.random()
-            importance = 1.0 if place < drawn.shadows else float(curriculum[i]) / sampling_prob
-            control = place < drawn.shadows or stats.rng.random() < control_share * self.capabilities.curriculum
+            importance = 1.0 if place < drawn.controls else float(curriculum[i]) / sampling_prob
+            control = place < drawn.controls or stats.rng.random() < control_share * self.capabilities.curriculum
             rule, rollouts = None, math.ceil(max(self.control_rollouts, 2) + offset)
             if not control:
                 own_scale = scale * weight / float(keep_probs[i])
                 prior = PriorBaseline(known.a, known.b, failure, rewards.gap, float(candidates.sensitivity[i]))
                 rule = TargetRule(known, slopes, own_scale, fewest, stats.max_rollouts, rounds, offset, prior)
-                rollouts = rule.read(()).round_end
+                rollouts = rule.first_round()
             required = int(positions[i]), rollouts, weight * importance, (known.a, known.b), bool(control), None
             between = importance**2 * float(between_prompts[i])
             groups.append(PlannedGroup(*required, between, sampling_prob, rule, float(candidates.preference[i])))

@@ -66,8 +66,8 @@ class SecondAdaptivePlanner(AdaptivePlanner):
         return 0.0
 
     @property
-    def _lacks_verdicts(self) -> bool:
+    def _many_verdicts_missing(self) -> bool:
         return self.feedback.missing_share > RARE
 
-    def _lacking(self, prompts: Ints) -> Bools:
+    def _lacks_verdicts(self, prompts: Ints) -> Bools:
         return np.zeros(len(prompts), bool)

@@ -37,6 +37,13 @@ def norm_ratios(stats: PromptStats) -> Floats:
     return np.minimum(stats.grad_sq_norm_success / stats.grad_sq_norm_failure, 1.0)
 
 
+def sensitivity(*, pass_rate: Floats, norm_ratio: Floats) -> Floats:
+    """Return the effect [B] of an error of the pass rate on the gradient's standard deviation, relative to that with
+    equal norms, and at most 1."""
+    mean_sq_norm = 1 - (1 - norm_ratio) * pass_rate  # in the unit of a failure's
+    return np.minimum(np.sqrt(norm_ratio) / mean_sq_norm, 1)
+
+
 class PriorBaseline(msgspec.Struct, frozen=True):
     """The prior Beta(a, b) of a prompt's pass rate, and the rewards that it stands for, from earlier groups."""
 

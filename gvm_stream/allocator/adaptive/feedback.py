@@ -132,13 +132,25 @@ class RuleFeedback(msgspec.Struct):
             self.model.observe(inputs, exposures, variances, count)
 
     def evidence(self, stats: PromptStats, estimates: Estimates) -> list[PromptEvidence]:
-        rollouts, norms, total = estimates.totals(stats.prompts)
-        norm = (PRIOR_NORMS + (total / self.norm_unit if self.norm_unit else norms)) / (PRIOR_NORMS + norms)
+        rollouts, norms, norm_sum = estimates.totals(stats.prompts)
         # Until lengths are known, `cost` is a guess, and all prompts would seem to differ from it in the same way.
-        rollouts = rollouts + (PRIOR_ROLLOUTS if estimates.knows_costs else math.inf)
-        columns = *stats.posterior.matched(), stats.cost, rollouts, norm, PRIOR_NORMS + norms, *(stats.grades or (1, 0))
-        table = np.column_stack(np.broadcast_arrays(*columns, self.norm_unit, estimates.rewards.unit))
-        return [PromptEvidence(*row) for row in table.tolist()]
+        prior_rollouts = PRIOR_ROLLOUTS if estimates.knows_costs else math.inf
+        relative_norm_sum = norm_sum / self.norm_unit if self.norm_unit else norms
+        a, b = stats.posterior.matched()
+        gap, within = stats.grades or (1, 0)
+        columns = np.broadcast_arrays(  # in the order of the fields
+            a,
+            b,
+            stats.cost,
+            rollouts + prior_rollouts,
+            (PRIOR_NORMS + relative_norm_sum) / (PRIOR_NORMS + norms),
+            PRIOR_NORMS + norms,
+            gap,
+            within,
+            self.norm_unit,
+            estimates.rewards.unit,
+        )
+        return [PromptEvidence(*row) for row in np.column_stack(columns).tolist()]
 
 
 def _signals(a: float, b: float, successes: Sequence[bool]) -> tuple[float, float]:

@@ -5,7 +5,7 @@
 3. Draw the prompts in proportion to curriculum weight * min(n, 1). Importance weights undo the second factor.
    If the preferred prompts run short, they get larger groups (`short_pool.py`).
 4. Give each prompt a `TargetRule`, which stops its sampling. That of a control group has a fixed size.
-5. Give it a `Subsampling` too, if training costs time.
+5. Give it a `Subsampling` too, if training costs time. `group_plans.py` has the last two steps.
 """
 
 from __future__ import annotations
@@ -15,30 +15,22 @@ import math
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from functools import partial
 from typing import Any, Literal
 
 import msgspec
 import numpy as np
-from msgspec import structs
 
-from gvm_stream.allocator.adaptive.baseline import PriorBaseline, norm_ratios
+from gvm_stream.allocator.adaptive.baseline import norm_ratios, sensitivity
 from gvm_stream.allocator.adaptive.curriculum import curriculum_weights, expected_gain, strength_at
 from gvm_stream.allocator.adaptive.dead_reward import with_leave_one_out
 from gvm_stream.allocator.adaptive.exact_total import affordable, with_total
 from gvm_stream.allocator.adaptive.feedback import RuleFeedback
+from gvm_stream.allocator.adaptive.group_plans import GroupPlans
 from gvm_stream.allocator.adaptive.missing_verdicts import GroupVerdicts
-from gvm_stream.allocator.adaptive.rule import (
-    SLACK,
-    Adaptive,
-    Candidates,
-    Forecast,
-    TargetProgress,
-    TargetRule,
-)
+from gvm_stream.allocator.adaptive.rule import SLACK, Adaptive, Candidates, Forecast, TargetProgress
 from gvm_stream.allocator.adaptive.short_pool import different_prompts, runs_short, size_factors
-from gvm_stream.allocator.adaptive.subsampling import Subsampling, WorkSums
-from gvm_stream.allocator.adaptive.variance import PromptEvidence, predicted_variance
+from gvm_stream.allocator.adaptive.subsampling import WorkSums
+from gvm_stream.allocator.adaptive.variance import PromptEvidence
 from gvm_stream.allocator.arrays import Bools, Floats, Ints
 from gvm_stream.allocator.coefficients import rloo, weighted_rloo
 from gvm_stream.allocator.costs import TimeModel
@@ -72,6 +64,11 @@ MAX_CALIBRATION = 4.0
 """Greatest factor by which measurements change the variance that the log-probs predict."""
 MAX_MISSING = 4
 """Number of rollouts without a verdict for each scored one at which a group gives up its variance target."""
+GAIN_STREAM = 6
+"""Number of the random stream that picks the prompts from which the curriculum's gain is predicted."""
+
+Draw = Callable[[Floats, int, float], Selection]
+"""Draws from the candidates, given their odds, the number of prompts that the rule wants, and the share of controls."""
 
 
 class AdaptivePlanner(GroupPlanner):
@@ -84,11 +81,12 @@ class AdaptivePlanner(GroupPlanner):
         """Number of rollouts in every batch, and the unit of its group sizes, if a trainer sets them."""
         self.leave_one_out = False
         """True for a trainer that cannot use the estimated pass rate as the baseline."""
-        self._whole_groups, self._baseline_in_words = False, PASS_OR_FAIL
+        self._whole_groups = False
+        self._baseline_in_words = PASS_OR_FAIL
         if self.capabilities.picks_prompts:
             warnings.warn(f"policy {settings.policy!r} draws its prompts: `select` has no effect", stacklevel=4)
         if self.policy.curriculum:  # half of the controls are drawn uniformly, half among the selected prompts
-            self.shadow_share *= 0.5 if settings.max_rollouts > 1 else 0.0
+            self.control_share *= 0.5 if settings.max_rollouts > 1 else 0.0
 
     def plan_batch(
         self,
@@ -100,98 +98,131 @@ class AdaptivePlanner(GroupPlanner):
     ) -> list[PlannedGroup]:
         self.expect_gain(prompts, version)
         wanted = self.draw.candidates_for(self.feedback.prompts or self.settings.prompts_per_step)
-        if not len(positions := np.array(prompts.next(wanted, version, busy, exclude), int)):
+        positions = np.array(prompts.next(wanted, version, busy, exclude), int)
+        if not len(positions):
             return []
-        stats = self.prompt_stats(positions, version, self._rng(step, SELECTION_STREAM, len(exclude)), step)
+        rng = self._rng(step, SELECTION_STREAM, len(exclude))
+        stats = self.prompt_stats(positions, version, rng, step)
         strata, shares = prompts.strata.of(positions)
-        draw = partial(self.draw_by, stats=stats, strata=strata, shares=shares)
-        groups = self.plan_groups(stats, strata, draw, may_shrink=self.capabilities.sets_prompt_count)
-        if self.exact_total:
-            groups = affordable(groups, *self.exact_total, stats.max_rollouts, stats.rng)
-            return with_total(groups, *self.exact_total, (stats.min_rollouts, stats.max_rollouts), stats.rng)
-        return groups
 
-    def draw_by(
-        self, odds: Floats, count: int, control_share: float, stats: PromptStats, strata: Ints, shares: Floats | None
+        def draw(odds: Floats, count: int, control_share: float) -> Selection:
+            return self.draw_by_odds(
+                stats, odds, count=count, control_share=control_share, strata=strata, shares=shares
+            )
+
+        groups = self.plan_groups(stats, strata, draw, may_shrink=self.capabilities.sets_prompt_count)
+        if not self.exact_total:
+            return groups
+        total, unit = self.exact_total
+        groups = affordable(groups, total=total, unit=unit, largest=stats.max_rollouts, rng=rng)
+        return with_total(groups, total=total, unit=unit, limits=(stats.min_rollouts, stats.max_rollouts), rng=rng)
+
+    def draw_by_odds(
+        self, stats: PromptStats, odds: Floats, *, count: int, control_share: float, strata: Ints, shares: Floats | None
     ) -> Selection:
-        drawn = self.draw.select(lambda i: odds[i] / odds[i].max(), count, strata, shares, control_share, stats.rng)
-        self.count_skipped(drawn, stats, len(odds))
+        """Draw `count` candidates in proportion to their odds, as `CandidateDraw.select` does."""
+
+        def scores_of(stratum: Ints) -> Floats:
+            return np.asarray(odds[stratum] / odds[stratum].max())
+
+        drawn = self.draw.select(scores_of, count, strata, shares, control_share, stats.rng)
+        self.count_skipped(drawn, stats, offered=len(odds))
         return drawn
 
     def count_skipped(self, drawn: Selection, stats: PromptStats, offered: int) -> None:
+        """Count the tokens that are saved on those of the first `offered` candidates that were not drawn."""
         states = prompt_states(stats.posterior, stats.groups, stats.grades)
         self.draw.count_skipped(drawn, states[:offered], stats.cost[:offered])
 
     def plan_groups(
-        self,
-        stats: PromptStats,
-        strata: Ints,
-        draw: Callable[[Floats, int, float], Selection],
-        *,
-        skips: bool = True,
-        may_shrink: bool = False,
+        self, stats: PromptStats, strata: Ints, draw: Draw, *, may_skip: bool = True, may_shrink: bool = False
     ) -> list[PlannedGroup]:
-        """Return the groups of the candidates that `draw` takes, given their odds, the number that the rule wants, and
-        the share of controls. Without `skips`, sizes and weights are those of a batch with every candidate. With
-        `may_shrink`, the batch has fewer prompts if the preferred ones run short."""
-        evidence, levels, lacking = self.evidence(stats), self.reward_levels(), self._lacking(stats.prompts)
+        """Return the groups of the candidates that `draw` takes.
+
+        Args:
+            stats: Estimates of the candidates.
+            strata: The stratum of each candidate.
+            draw: Chooses among them. It may take another number than the rule wants.
+            may_skip: False to give the sizes and weights of a batch that has every candidate, and no control group.
+            may_shrink: True to take fewer prompts if the preferred ones run short.
+        """
+        evidence = self.evidence(stats)
         candidates = self.candidates(stats, evidence, strata)
-        candidates = candidates if skips else candidates._replace(strength=0.0, max_weight=1.0)
-        scale, count = self._scale_and_count(forecast := candidates.forecast(), stats)
-        keep_probs, curriculum = candidates.keep_probs(scale), candidates.curriculum
-        control_share = self.shadow_share * (skips and stats.max_rollouts > 1)
-        odds, mean_size = curriculum * keep_probs, forecast.at(scale)[0]
+        if not may_skip:
+            candidates = candidates._replace(strength=0.0, max_weight=1.0)
+
+        forecast = candidates.forecast()
+        scale, count = self._scale_and_count(forecast, stats)
+        mean_size = forecast.size_at(scale)
+
+        odds = candidates.odds(scale)
+        control_share = self.control_share if may_skip and stats.max_rollouts > 1 else 0.0
         places = min(count, len(odds))
-        if shrinks := may_shrink and self._runs_short(odds, places):
+        if may_shrink and self._runs_short(odds, places):
+            # Fewer prompts share the rollouts of all places.
             count = max(different_prompts(odds, places), self._fewest_prompts(stats))
-        drawn = draw(odds, count, control_share)
-        places = places if shrinks else len(drawn.indices)
-        growth = np.ones(len(drawn.indices))
-        if shrinks or (skips and self._runs_short(odds, places - drawn.shadows)):
-            growth = size_factors(candidates, scale, drawn, total=places * mean_size)
-        control_size = max(mean_size if self.capabilities.sets_prompt_count else self.control_rollouts, 2)
-        rounds, between_prompts = self.capabilities.design == "sequential", self.policy.between_prompts(stats)
-        groups, ratios, slopes = [], norm_ratios(stats).tolist(), self.feedback.model.slopes
-        time, prompt_tokens = self._time(stats), self.estimates.prompt_tokens(stats.prompts)
-        price = self.feedback.work.price(time) if time else 0.0
-        for place, i in enumerate(drawn.indices.tolist()):
-            sampling_prob = float(drawn.sampling_probs[place])
-            known, weight, offset = evidence[i], float(stats.weight[i]), -stats.rng.random()
-            importance = 1.0 if place < drawn.shadows else float(curriculum[i]) / sampling_prob
-            control = place < drawn.shadows or stats.rng.random() < control_share * self.capabilities.curriculum
-            own_scale = scale * weight / float(keep_probs[i]) * float(growth[place])
-            fewest, most = int(candidates.min_rollouts[i]), stats.max_rollouts
-            if control:
-                size = max(control_size, min(control_size * float(growth[place]), stats.max_rollouts))
-                fewest = most = math.ceil(size + offset)
-            gap, binary = (0.0, False) if lacking[i] else (levels.gap, levels.pass_or_fail)
-            rewards = levels.failure, gap, ratios[i], binary
-            prior = PriorBaseline(known.a, known.b, *rewards, stats.rng.random())
-            sizes = own_scale, fewest, most, rounds and not control, offset
-            rule = TargetRule(known, slopes, *sizes, baseline=prior, slack=self._slack)
-            if price and (largest := max(levels.mean_gap, 2 * math.sqrt(known.within * known.reward_unit))):
-                second = Subsampling(price / (weight * importance) ** 2, int(prompt_tokens[i]), largest, prior.offset)
-                rule = structs.replace(rule, subsampling=second)
-            required = int(stats.prompts[i]), rule.read(()).round_end, weight * importance, (known.a, known.b)
-            between = importance**2 * float(between_prompts[i])
-            groups.append(PlannedGroup(*required, bool(control), None, between, sampling_prob, rule))
-        return groups
+            drawn = draw(odds, count, control_share)
+            ran_short = True
+        else:
+            drawn = draw(odds, count, control_share)
+            places = len(drawn.indices)
+            ran_short = may_skip and self._runs_short(odds, places - drawn.controls)
+        factors = size_factors(candidates, scale, drawn, total=places * mean_size) if ran_short else np.ones(places)
+
+        control_size = mean_size if self.capabilities.sets_prompt_count else self.control_rollouts
+        plans = GroupPlans(
+            stats=stats,
+            evidence=evidence,
+            slopes=self.feedback.model.slopes,
+            scale=scale,
+            curriculum=candidates.curriculum,
+            keep_probs=candidates.keep_probs(scale),
+            min_rollouts=candidates.min_rollouts,
+            between_prompts=self.policy.between_prompts(stats),
+            in_rounds=self.capabilities.design == "sequential",
+            slack=self._slack,
+            control_size=max(control_size, 2),  # it stands for a leave-one-out group
+            control_share=control_share if self.capabilities.curriculum else 0.0,
+            rewards=self.reward_levels(),
+            norm_ratios=norm_ratios(stats),
+            lacks_verdicts=self._lacks_verdicts(stats.prompts),
+            token_price=self._token_price(stats),
+        )
+        return [
+            plans.of(
+                candidate,
+                sampling_prob=float(drawn.sampling_probs[place]),
+                drawn_uniformly=place < drawn.controls,
+                size_factor=float(factors[place]),
+            )
+            for place, candidate in enumerate(drawn.indices.tolist())
+        ]
 
     def _runs_short(self, odds: Floats, places: int) -> bool:
-        """Under a given target, the feedback on the variance sets the sizes instead."""
+        """Return whether the preferred prompts are too few. It is False under a given target, whose feedback on the
+        variance sets the sizes instead."""
         return not self.settings.variance_target and runs_short(odds, places)
 
     def _fewest_prompts(self, stats: PromptStats) -> int:
-        return math.ceil(self.exact_total[0] / stats.max_rollouts) if self.exact_total else 1
+        """Return the least number of groups with which a batch can have the trainer's number of rollouts."""
+        if not self.exact_total:
+            return 1
+        total, _ = self.exact_total
+        return math.ceil(total / stats.max_rollouts)
 
     def _time(self, stats: PromptStats) -> TimeModel | None:
         given = self.policy.given_costs()
         return self.time_model(given) if given else stats.time
 
+    def _token_price(self, stats: PromptStats) -> float:
+        time = self._time(stats)
+        return self.feedback.work.price(time) if time else 0.0
+
     def _prompt_costs(self, stats: PromptStats) -> Floats:
         """Return the cost of each group before its first rollout, in generated tokens."""
-        relative = self.feedback.work.prompt_token_cost(time) if (time := self._time(stats)) else 0.0
-        return np.maximum(stats.group_cost, relative * self.estimates.prompt_tokens(stats.prompts))
+        time = self._time(stats)
+        token_cost = self.feedback.work.prompt_token_cost(time) if time else 0.0
+        return np.maximum(stats.group_cost, token_cost * stats.prompt_tokens)
 
     @property
     def objective(self) -> Objective:
@@ -200,36 +231,52 @@ class AdaptivePlanner(GroupPlanner):
 
     def reward_levels(self) -> RewardLevels:
         """Return the rewards that the baseline may count on. Without a gap, it is the mean of the others."""
-        levels, leave_one_out = self.recent_rewards.usual(), self.leave_one_out or self._lacks_verdicts
-        return levels._replace(gap=0.0, binary=False) if leave_one_out else levels
+        levels = self.recent_rewards.usual()
+        if self.leave_one_out or self._many_verdicts_missing:
+            return levels._replace(gap=0.0, binary=False)
+        return levels
 
     def evidence(self, stats: PromptStats) -> list[PromptEvidence]:
         if stats.grades:
-            pooled = zip(stats.grades, self.estimates.rewards.pooled(), strict=True)
-            bounded = (own.clip(usual / MAX_GRADE_RATIO, usual * MAX_GRADE_RATIO) for own, usual in pooled)
-            stats = replace(stats, grades=Grades(*bounded))
+            gap, within = self.estimates.rewards.pooled()
+            bounded = Grades(
+                gap=stats.grades.gap.clip(gap / MAX_GRADE_RATIO, gap * MAX_GRADE_RATIO),
+                within=stats.grades.within.clip(within / MAX_GRADE_RATIO, within * MAX_GRADE_RATIO),
+            )
+            stats = replace(stats, grades=bounded)
         return self.feedback.evidence(stats, self.estimates)
 
     def candidates(self, stats: PromptStats, evidence: Sequence[PromptEvidence], strata: Ints) -> Candidates:
         """Return the estimates of these prompts that the rule needs."""
-        levels, slopes, k = self.reward_levels(), self.feedback.model.slopes, norm_ratios(stats)
-        of_outcome, unit = stats.posterior.reward_variance(), self.estimates.rewards.unit or 1
-        of_reward = np.maximum(unit * stats.reward_variance(), levels.mean_gap**2 * of_outcome)
-        usual = ~self._lacking(stats.prompts)
-        alone = usual & (levels.pass_or_fail and not self._whole_groups)  # otherwise a baseline needs a second rollout
-        found = Candidates(
-            variance=stats.weight**2 * np.array([predicted_variance(slopes, one.predictors()) for one in evidence]),
+        levels = self.reward_levels()
+        has_verdicts = ~self._lacks_verdicts(stats.prompts)
+        # Unless the estimated pass rate is the whole baseline, a rollout needs a second one to be compared with.
+        may_be_single = has_verdicts & (levels.pass_or_fail and not self._whole_groups)
+        min_rollouts = np.maximum(stats.min_rollouts, np.where(may_be_single, 1, 2))
+        candidates = Candidates(
+            variance=stats.weight**2 * self.feedback.model.predict(evidence),
             cost=stats.cost,
             prompt_cost=self._prompt_costs(stats),
-            prior_strength=np.array([one.a + one.b for one in evidence]),
-            prior_share=usual * (1.0 if levels.binary else levels.gap**2 * of_outcome / of_reward),
-            sensitivity=np.minimum(np.sqrt(k) / (1 - (1 - k) * stats.posterior.mean()), 1),
+            prior_strength=np.array([prompt.a + prompt.b for prompt in evidence]),
+            prior_share=has_verdicts * self._share_of_gap(stats, levels),
+            sensitivity=sensitivity(pass_rate=stats.posterior.mean(), norm_ratio=norm_ratios(stats)),
             preference=self._preferences(self._without_odd_rewards(stats), strata),
             strength=self._strength,
-            min_rollouts=np.minimum(np.maximum(stats.min_rollouts, np.where(alone, 1, 2)), stats.max_rollouts),
+            min_rollouts=np.minimum(min_rollouts, stats.max_rollouts),
             max_rollouts=stats.max_rollouts,
         )
-        return found.with_good_baselines() if self.capabilities.sets_prompt_count and self.feedback.rollouts else found
+        if self.capabilities.sets_prompt_count and self.feedback.rollouts:
+            return candidates.with_good_baselines()
+        return candidates
+
+    def _share_of_gap(self, stats: PromptStats, levels: RewardLevels) -> Floats | float:
+        """Return the share of each prompt's reward variance that the gap between successes and failures explains."""
+        if levels.binary:
+            return 1.0
+        success_variance = stats.posterior.reward_variance()
+        unit = self.estimates.rewards.unit or 1
+        reward_variance = np.maximum(unit * stats.reward_variance(), levels.mean_gap**2 * success_variance)
+        return np.asarray(levels.gap**2 * success_variance / reward_variance)
 
     def _without_odd_rewards(self, stats: PromptStats) -> PromptStats:
         """Return the estimates for the curriculum, in which rare odd rewards do not count as signal."""
@@ -242,10 +289,10 @@ class AdaptivePlanner(GroupPlanner):
         return expected_gain(stats, preferences, self.feedback.curriculum.reliability)
 
     @property
-    def _lacks_verdicts(self) -> bool:
+    def _many_verdicts_missing(self) -> bool:
         return self.feedback.verdicts.widespread
 
-    def _lacking(self, prompts: Ints) -> Bools:
+    def _lacks_verdicts(self, prompts: Ints) -> Bools:
         return self.feedback.verdicts.of(prompts)
 
     @property
@@ -258,34 +305,54 @@ class AdaptivePlanner(GroupPlanner):
 
     def _scale_and_count(self, forecast: Forecast, stats: PromptStats) -> tuple[float, int]:
         """Return the scale of the rule and the number of prompts in the batch, and set `relative_target`."""
-        settings, feedback = self.settings, self.feedback
-        count, correction = settings.prompts_per_step, math.exp(feedback.correction)
-        unit = 1 / (settings.reference_rollouts - 1)
-        if target := settings.variance_target:
-            target *= max(1.0, MIN_REWARD_VARIANCE / float(stats.reward_variance().mean()))
-            self.relative_target = target / feedback.calibration
-            return forecast.scale_for_variance(self.relative_target * unit / correction), count
-        planned = count * settings.budget.rollouts / feedback.overrun
+        count = self.settings.prompts_per_step
+        if self.settings.variance_target:
+            return self._scale_for_target(self.settings.variance_target, forecast, stats), count
+        # Groups end larger or smaller than they are planned, which the plan allows for.
+        rollouts = count * self.settings.budget.rollouts / self.feedback.overrun
         if self.capabilities.sets_prompt_count:
-            scale = forecast.best_scale()
-            count = feedback.prompts = max(self._fewest_prompts(stats), round(planned / forecast.at(scale)[0]))
-            if count > len(stats.prompts):  # larger groups stand in for further prompts, unless these are solved
-                unsolved = prompt_states(stats.posterior, stats.groups, stats.grades) != SOLVED
-                scale = max(scale, forecast.scale_for_size(unsolved.mean() * planned / len(unsolved)))
+            scale, count = self._best_scale_and_count(rollouts, forecast, stats)
+            self.feedback.prompts = count
         else:
-            scale = forecast.scale_for_size(planned / count)
-        self.relative_target = correction * forecast.at(scale)[1] / unit
+            scale = forecast.scale_for_size(rollouts / count)
+        self.relative_target = math.exp(self.feedback.correction) * forecast.variance_at(scale) / self._target_unit
         return scale, count
+
+    def _scale_for_target(self, target: float, forecast: Forecast, stats: PromptStats) -> float:
+        """Return the scale that meets a given target, and set `relative_target`."""
+        reward_variance = float(stats.reward_variance().mean())
+        target *= max(1.0, MIN_REWARD_VARIANCE / reward_variance)
+        self.relative_target = target / self.feedback.calibration
+        variance = self.relative_target * self._target_unit / math.exp(self.feedback.correction)
+        return forecast.scale_for_variance(variance)
+
+    def _best_scale_and_count(self, rollouts: float, forecast: Forecast, stats: PromptStats) -> tuple[float, int]:
+        """Return the scale with the least variance for its tokens, and the number of prompts that share `rollouts`."""
+        scale = forecast.best_scale()
+        count = max(self._fewest_prompts(stats), round(rollouts / forecast.size_at(scale)))
+        if count > len(stats.prompts):  # larger groups stand in for further prompts, unless these are solved
+            unsolved = prompt_states(stats.posterior, stats.groups, stats.grades) != SOLVED
+            mean_size = unsolved.mean() * rollouts / len(unsolved)
+            scale = max(scale, forecast.scale_for_size(mean_size))
+        return scale, count
+
+    @property
+    def _target_unit(self) -> float:
+        """`Forecast.variance` of the equal leave-one-out groups that a target refers to."""
+        return 1 / (self.settings.reference_rollouts - 1)
 
     def expect_gain(self, prompts: Prompts, version: int) -> None:
         """Predict the curriculum's gain from the estimates, which show it long before it can be measured."""
-        if self.policy.curriculum and (size := prompts.pool_size):
-            sample = prompts.in_pool(self._rng(0, 6).choice(size, min(size, PRIOR_SAMPLE), replace=False))
-            stats = self._without_odd_rewards(self.prompt_stats(sample, version))
-            preferences = self._preferences(stats, prompts.strata.of(sample)[0])
-            self.feedback.curriculum.expected = self._expected_gain(stats, preferences)
-            weights = curriculum_weights(preferences, self._strength)
-            self.draw.expect(weights / weights.max())
+        size = prompts.pool_size
+        if not (self.policy.curriculum and size):
+            return
+        sample = prompts.in_pool(self._rng(0, GAIN_STREAM).choice(size, min(size, PRIOR_SAMPLE), replace=False))
+        stats = self._without_odd_rewards(self.prompt_stats(sample, version))
+        strata, _ = prompts.strata.of(sample)
+        preferences = self._preferences(stats, strata)
+        self.feedback.curriculum.expected = self._expected_gain(stats, preferences)
+        weights = curriculum_weights(preferences, self._strength)
+        self.draw.expect(weights / weights.max())
 
     def advance(self, group: OpenGroup, work: OpenWork) -> Sequence[Decision]:
         return () if group.unfinished else (next_round(group),)
@@ -304,22 +371,26 @@ class AdaptivePlanner(GroupPlanner):
         self, batch: OpenBatch, groups: Sequence[tuple[OpenGroup, ClosedGroup]], variances: Mapping[int, GroupVariance]
     ) -> None:
         self.feedback.count_verdicts([_verdicts(group) for group, _ in groups])
-        own = [(group.prior, closed.members[: group.first]) for group, closed in groups if not group.assisted]
-        self.feedback.curriculum.check([(prior, [one.accepted for one in members]) for prior, members in own])
-        self.feedback.work = self.feedback.work.after([self._work(*one) for one in groups if one[1].members])
+        first_rounds = [
+            (group.prior, [member.accepted for member in closed.members[: group.first]])
+            for group, closed in groups
+            if not group.assisted
+        ]
+        self.feedback.curriculum.check(first_rounds)
+        work = [self._work(group, closed) for group, closed in groups if closed.members]
+        self.feedback.work = self.feedback.work.after(work)
         if batch.relative_target:
             self.feedback.observe(batch.relative_target, with_progress(groups, variances), pooled=True)
 
     def _work(self, group: OpenGroup, closed: ClosedGroup) -> WorkSums:
         weighted = closed.weight * np.array([member.coefficient for member in closed.members])
-        return WorkSums.of_group(
-            weighted, group.counted_outcomes(), self.estimates.prompt_tokens(np.array([group.prompt]))[0]
-        )
+        (prompt_tokens,) = self.estimates.prompt_tokens(np.array([group.prompt]))
+        return WorkSums.of_group(weighted, group.counted_outcomes(), prompt_tokens)
 
     def remember_rewards(self, groups: Sequence[tuple[OpenGroup, ClosedGroup]]) -> None:
         super().remember_rewards(groups)
         self.feedback.streak = self.feedback.streak.after([closed for _, closed in groups])
-        if self._lacks_verdicts:
+        if self._many_verdicts_missing:
             baseline = "is leave-one-out, because many verdicts are missing"
         elif self.recent_rewards.usual().binary:
             baseline = PASS_OR_FAIL
@@ -367,44 +438,59 @@ class AdaptivePlanner(GroupPlanner):
 
 def _verdicts(group: OpenGroup) -> GroupVerdicts:
     missing = sum(isinstance(entry, Missing) for entry in group.entries)
-    return GroupVerdicts(group.prompt, sum(map(bool, group.entries)) - missing, missing)
+    return GroupVerdicts(prompt=group.prompt, scored=group.ended - missing, missing=missing)
 
 
 def next_round(group: OpenGroup) -> Decision:
     """Return the next round of a group whose rollouts have all ended, or its exit. Rollouts without a verdict are
     replaced, unless nearly all are, or the group has a single round."""
-    if group.shadow or not (group.target_rule and (progress := group.progress())):
+    rule = group.target_rule
+    progress = None if group.shadow else group.progress()
+    if not (rule and progress):
+        return Decision(group, exit="all_ended")
+    if not progress.lacking:
+        return Decision(group, exit="variance_target" if progress.variance_ratio <= 1 else "max_rollouts")
+    if not rule.rounds:
         return Decision(group, exit="all_ended")
     scored = len(progress.weights)
-    if not (more := progress.round_end - scored):
-        return Decision(group, exit="variance_target" if progress.variance_ratio <= 1 else "max_rollouts")
-    if not group.target_rule.rounds:
-        return Decision(group, exit="all_ended")
     missing = group.size - scored
     if group.failed == group.size or missing >= MAX_MISSING * (scored + 2):
         return Decision(group, exit="missing_verdicts")
     group.missing = missing
-    return Decision(group, more)
+    return Decision(group, more=progress.lacking)
 
 
 def coefficients_at_target(group: OpenGroup, outcomes: GroupRewards) -> GroupCoefficients | None:
     """Return the coefficients of a group whose weights add up to 1; None for any other."""
-    if not (group.target_rule and (progress := group.progress())) or progress.round_end > len(progress.weights):
+    rule, progress = group.target_rule, group.progress()
+    if not (rule and progress) or progress.lacking:
         return None
-    ratio = None if group.shadow else progress.variance_ratio
-    if baseline := group.target_rule.baseline:
-        coefficients = baseline.coefficients(*outcomes, progress.weights)
-        if not (second := group.target_rule.subsampling):
-            return GroupCoefficients(coefficients.tolist(), progress.weights, ratio)
-        probs = second.probabilities(coefficients, np.array(progress.weights), group.counted_outcomes())
-        chosen = np.where(probs > second.random, coefficients / probs, 0.0)
-        return GroupCoefficients(chosen.tolist(), progress.weights, ratio, probs.tolist())
-    coefficients = weighted_rloo(np.array(outcomes.rewards, float), np.array(progress.weights))
-    return GroupCoefficients(coefficients.tolist(), None, ratio)
+    weights = progress.weights
+    variance_ratio = None if group.shadow else progress.variance_ratio
+    if not rule.baseline:
+        coefficients = weighted_rloo(np.array(outcomes.rewards, float), np.array(weights))
+        return GroupCoefficients(coefficients.tolist(), variance_ratio=variance_ratio)
+
+    coefficients = rule.baseline.coefficients(outcomes.rewards, outcomes.successes, weights)
+    if not rule.subsampling:
+        return GroupCoefficients(coefficients.tolist(), weights=weights, variance_ratio=variance_ratio)
+
+    train_probs = rule.subsampling.probabilities(coefficients, np.array(weights), group.counted_outcomes())
+    is_trained = train_probs > rule.subsampling.random
+    return GroupCoefficients(
+        np.where(is_trained, coefficients / train_probs, 0.0).tolist(),
+        weights=weights,
+        variance_ratio=variance_ratio,
+        train_probs=train_probs.tolist(),
+    )
 
 
 def with_progress(
     groups: Sequence[tuple[OpenGroup, ClosedGroup]], variances: Mapping[int, GroupVariance]
 ) -> list[tuple[GroupVariance, TargetProgress | None]]:
-    """Return the variances of the groups, each with its progress unless it is a control."""
-    return [(variances[g.number], None if g.shadow else g.progress()) for g, _ in groups if g.number in variances]
+    """Return the variances of the groups, each with its progress unless it is a control group."""
+    return [
+        (variances[group.number], None if group.shadow else group.progress())
+        for group, _ in groups
+        if group.number in variances
+    ]

@@ -56,6 +56,8 @@ small group is launched whole."""
 SLACK = 1.5
 """`TargetRule.slack` without a given target. A further round holds up its batch for the time of a response, during
 which a nearly empty engine is slow, whereas a size that is off by this factor costs its group 8 %."""
+TINY = 1e-9
+"""Weight that counts as a rounding error."""
 
 
 @register("adaptive")
@@ -123,25 +125,32 @@ class Forecast(NamedTuple):
     """(Sampling variance + variance between prompts) * tokens. The default scale minimises it."""
 
     def best_scale(self) -> float:
-        inefficiency = np.where(self.size >= min(MIN_MEAN_SIZE, self.size[-1]), self.inefficiency, np.inf)
-        return float(self.scales[inefficiency.argmin()])
+        large_enough = self.size >= min(MIN_MEAN_SIZE, self.size[-1])
+        best = np.where(large_enough, self.inefficiency, np.inf).argmin()
+        return float(self.scales[best])
 
     def scale_for_size(self, size: float) -> float:
-        return float(np.interp(max(size, self.size[0]), np.maximum.accumulate(self.size.round(9)), self.scales))
+        rising_sizes = np.maximum.accumulate(self.size.round(9))  # `interp` needs them sorted
+        return float(np.interp(max(size, self.size[0]), rising_sizes, self.scales))
 
     def scale_for_variance(self, variance: float) -> float:
-        return float(np.interp(-variance, np.maximum.accumulate(-self.variance), self.scales))
+        falling_variances = np.minimum.accumulate(self.variance)
+        return float(np.interp(-variance, -falling_variances, self.scales))
 
-    def at(self, scale: float) -> tuple[float, float]:
-        """Return the size and the variance at any scale."""
-        return float(np.interp(scale, self.scales, self.size)), float(np.interp(scale, self.scales, self.variance))
+    def size_at(self, scale: float) -> float:
+        return float(np.interp(scale, self.scales, self.size))
+
+    def variance_at(self, scale: float) -> float:
+        return float(np.interp(scale, self.scales, self.variance))
 
 
 class Candidates(NamedTuple):
     """Estimates for the M prompts that a batch is drawn from. Arrays are [M]."""
 
     variance: Floats
+    """V, times the square of the prompt's weight in the objective."""
     cost: Floats
+    """Expected tokens c of a rollout."""
     prompt_cost: Floats
     """Cost of a group before its first rollout, in generated tokens."""
     prior_strength: Floats
@@ -149,9 +158,10 @@ class Candidates(NamedTuple):
     prior_share: Floats
     """Share of the reward variance whose baseline has the prior. The rest has the leave-one-out baseline."""
     sensitivity: Floats
-    """Effect of an error of the pass rate on the gradient's standard deviation, relative to that with equal norms."""
+    """Effect of an error of the pass rate, from `baseline.sensitivity`."""
     preference: Floats
     strength: float
+    """The curriculum's weights at full strength, and its strength from 0 to 1."""
     min_rollouts: Ints
     max_rollouts: int
     max_weight: float = MAX_WEIGHT
@@ -162,29 +172,45 @@ class Candidates(NamedTuple):
         return curriculum_weights(self.preference, self.strength)
 
     def needed(self, scale: Floats | float) -> Floats:
+        """Return the rollouts n that each prompt needs, without bounds."""
         return np.asarray(scale * np.sqrt(self.variance / self.cost))
 
     def keep_probs(self, scale: Floats | float) -> Floats:
         """Return the probability with which a prompt is not skipped."""
         return (self.needed(scale) / self.min_rollouts).clip(1 / self.max_weight, 1)
 
+    def odds(self, scale: Floats | float) -> Floats:
+        """Return the numbers in proportion to which prompts are drawn."""
+        return self.curriculum * self.keep_probs(scale)
+
     def with_good_baselines(self) -> Candidates:
         """Return the candidates with smallest groups whose baselines are within `MAX_BASELINE_ERROR`."""
         sizes = np.arange(1, ceil(1 / MAX_BASELINE_ERROR) + 1, dtype=np.float64)
         too_small = self._baseline_error(sizes[:, None]) > MAX_BASELINE_ERROR
-        return self._replace(min_rollouts=(1 + too_small.sum(0)).clip(self.min_rollouts, self.max_rollouts))
+        smallest = 1 + too_small.sum(axis=0)
+        return self._replace(min_rollouts=smallest.clip(self.min_rollouts, self.max_rollouts))
 
     def forecast(self, smallest: float = 1 / MAX_WEIGHT) -> Forecast:
         """Return the batches at scales that give the median prompt an n from `smallest` to beyond `max_rollouts`."""
-        scales = np.geomspace(smallest, 2 * self.max_rollouts, SCALES)[:, None] / np.median(self.needed(1.0))
-        keep_probs, size = self.keep_probs(scales), self.needed(scales).clip(self.min_rollouts, self.max_rollouts)
-        whole, rest = np.floor(size), size % 1  # sizes are rounded at random
-        noise = (1 - rest) * self._group_variance(whole) + rest * self._group_variance(whole + 1)
-        drawn, weighted = self.curriculum * keep_probs, self.curriculum * self.variance / keep_probs
-        sampling, between = (weighted * noise).sum(1), BETWEEN_PROMPTS * weighted.sum(1)
-        tokens = (drawn * (self.prompt_cost + size * self.cost)).sum(1)
-        mean_size = (drawn * size).sum(1) / drawn.sum(1)
-        return Forecast(scales[:, 0], mean_size, sampling / weighted.sum(1), (sampling + between) * tokens)
+        median_sizes = np.geomspace(smallest, 2 * self.max_rollouts, SCALES)
+        scales = median_sizes[:, None] / np.median(self.needed(1.0))
+
+        # These arrays have a row for each scale, and a column for each candidate.
+        size = self.needed(scales).clip(self.min_rollouts, self.max_rollouts)
+        whole, fraction = np.floor(size), size % 1  # sizes are rounded at random
+        group_variance = (1 - fraction) * self._group_variance(whole) + fraction * self._group_variance(whole + 1)
+        weighted_variance = self.curriculum * self.variance / self.keep_probs(scales)
+        odds = self.odds(scales)
+
+        single_rollouts = weighted_variance.sum(axis=1)
+        sampling_variance = (weighted_variance * group_variance).sum(axis=1)
+        tokens = (odds * (self.prompt_cost + size * self.cost)).sum(axis=1)
+        return Forecast(
+            scales=scales[:, 0],
+            size=(odds * size).sum(axis=1) / odds.sum(axis=1),
+            variance=sampling_variance / single_rollouts,
+            inefficiency=(sampling_variance + BETWEEN_PROMPTS * single_rollouts) * tokens,
+        )
 
     def _group_variance(self, n: Floats) -> Floats:
         """Return the variance of n rollouts over V."""
@@ -200,10 +226,16 @@ class TargetProgress(NamedTuple):
     round_end: int
     """Number of scored rollouts at the end of the current round. The group is complete if it has so many."""
     weights: list[float]
+    """Weight w of each scored rollout. Those of a complete group add up to 1."""
     predictors: list[tuple[float, ...]]
     """Predictors of the variance before each rollout."""
     variance_ratio: float
     """Predicted variance over the prompt's share of the target. It is above 1 only if `max_rollouts` were too few."""
+
+    @property
+    def lacking(self) -> int:
+        """Number of scored rollouts that the current round still lacks; 0 if the group is complete."""
+        return self.round_end - len(self.weights)
 
 
 class TargetRule(msgspec.Struct, frozen=True):
@@ -211,6 +243,7 @@ class TargetRule(msgspec.Struct, frozen=True):
 
     evidence: PromptEvidence
     slopes: tuple[float, ...]
+    """Slopes of the model that predicts V from the evidence."""
     scale: float
     min_rollouts: int
     max_rollouts: int
@@ -226,30 +259,67 @@ class TargetRule(msgspec.Struct, frozen=True):
     """Factor by which the need must exceed the launched rollouts for a further round. With one, all rollouts that seem
     to be needed are launched at once."""
 
+    def first_round(self) -> int:
+        """Return the number of rollouts that the group begins with."""
+        return self.read(()).round_end
+
     def read(self, scored: Sequence[Scored]) -> TargetProgress:
         """Return the state of a group after these rollouts, which are in launch order. Those beyond the rule's stop get
         no weight."""
-        evidence, weights, predictors = copy(self.evidence), list[float](), []
-        weight_left, round_end, variance, share, last_reward = 1.0, 0, 0.0, 0.0, dict[bool, float]()
-        first_round = max(self.min_rollouts, SMALL_GROUP if self.baseline else 0, self.max_rollouts * bool(self.slack))
+        evidence = copy(self.evidence)
+        last_reward_by_success: dict[bool, float] = {}
+        weights: list[float] = []
+        predictors: list[tuple[float, ...]] = []
+        weight_left = 1.0
+        round_end = 0
+        variance = allowed_variance = 0.0
+
+        # The last turn has no outcome. It only decides whether a further round follows.
         for ended, outcome in enumerate([*scored, None]):
-            per_rollout = predicted_variance(self.slopes, known := evidence.predictors())
-            needed = max(self.offset + self.scale * sqrt(per_rollout / evidence.cost), 1.0)
-            if 0 < (launched := (round_end - ended) / max(weight_left, 1e-9)) < needed < self.slack * launched:
-                needed = launched
-            rollouts_left = ceil(weight_left * max(needed, self.min_rollouts) - 1e-9)
-            rollouts_left = min(max(rollouts_left, round_end - ended), self.max_rollouts - ended)
-            if round_end == ended:
-                size = max(GROWTH * ended, ceil(FIRST_ROUND * rollouts_left), first_round)
-                round_end += min(rollouts_left, size) if self.rounds else rollouts_left
+            # Plan the rest of the group, by what was known before this rollout.
+            known = evidence.predictors()
+            rollout_variance = predicted_variance(self.slopes, known)
+            running = round_end - ended
+            needed = self._needed(rollout_variance, cost=evidence.cost, running=running, weight_left=weight_left)
+            rollouts_left = ceil(weight_left * max(needed, self.min_rollouts) - TINY)
+            rollouts_left = max(rollouts_left, running)  # every rollout that was launched gets a weight
+            rollouts_left = min(rollouts_left, self.max_rollouts - ended)
+            if not running:
+                round_end += self._round_size(ended=ended, rollouts_left=rollouts_left)
             if outcome is None or not rollouts_left:
                 break
-            weights.append(weight := weight_left / rollouts_left)
-            predictors.append(known)
+
+            # Give the rollout an equal part of the weight that is left.
+            weight = weight_left / rollouts_left
             weight_left -= weight
-            variance += weight**2 * per_rollout
-            share += weight * per_rollout / needed
+            weights.append(weight)
+            predictors.append(known)
+            variance += weight**2 * rollout_variance
+            allowed_variance += weight * rollout_variance / needed
+
+            # Only now look at its outcome, so that its own weight cannot depend on it.
             if self.rounds:
-                evidence.add(outcome, last_reward.get(outcome.accepted))
-                last_reward[outcome.accepted] = outcome.reward
-        return TargetProgress(round_end, weights, predictors, round(variance / share, 6) if share else 0.0)
+                evidence.add(outcome, last_of_class=last_reward_by_success.get(outcome.accepted))
+                last_reward_by_success[outcome.accepted] = outcome.reward
+
+        variance_ratio = round(variance / allowed_variance, 6) if allowed_variance else 0.0
+        return TargetProgress(
+            round_end=round_end, weights=weights, predictors=predictors, variance_ratio=variance_ratio
+        )
+
+    def _needed(self, rollout_variance: float, *, cost: float, running: int, weight_left: float) -> float:
+        """Return the size n of a whole group that meets its share of the target. Within the slack, the rollouts that
+        are running count as enough."""
+        needed = max(self.offset + self.scale * sqrt(rollout_variance / cost), 1.0)
+        size_if_no_more = running / max(weight_left, TINY)
+        if 0 < size_if_no_more < needed < self.slack * size_if_no_more:
+            return size_if_no_more
+        return needed
+
+    def _round_size(self, *, ended: int, rollouts_left: int) -> int:
+        """Return how many of the rollouts that still seem to be needed are launched now."""
+        if self.slack or not self.rounds:
+            return rollouts_left
+        smallest = max(self.min_rollouts, SMALL_GROUP) if self.baseline else self.min_rollouts
+        size = max(ceil(FIRST_ROUND * rollouts_left), GROWTH * ended, smallest)
+        return min(size, rollouts_left)

@@ -29,11 +29,14 @@ def size_factors(candidates: Candidates, scale: float, drawn: Selection, total: 
     They are proportional to the factor by which a prompt was drawn less often than its odds ask, and so to its weight.
     The batch stays below the total if `max_rollouts` limits its preferred prompts.
     """
-    keep_probs = candidates.keep_probs(scale)
-    odds = candidates.curriculum * keep_probs
+    odds = candidates.odds(scale)
     excess = odds[drawn.indices] / odds.mean() / drawn.sampling_probs
-    excess[: drawn.shadows] = 0  # they are drawn uniformly, and keep their smallest size
-    wanted = excess * (candidates.needed(scale) / keep_probs)[drawn.indices]
-    common = total / wanted.sum() * np.geomspace(1 / candidates.max_rollouts, 1, SCALES)
-    sizes = (common[:, None] * wanted).clip(candidates.min_rollouts[drawn.indices], candidates.max_rollouts)
-    return np.asarray(np.interp(total, sizes.sum(axis=1), common) * excess)
+    excess[: drawn.controls] = 0  # they are drawn uniformly, and keep their smallest size
+    usual_sizes = candidates.needed(scale) / candidates.keep_probs(scale)
+    wanted = excess * usual_sizes[drawn.indices]
+
+    # The bounds on sizes change their sum, so the factor that all groups share is interpolated from several tries.
+    tries = total / wanted.sum() * np.geomspace(1 / candidates.max_rollouts, 1, SCALES)
+    sizes = (tries[:, None] * wanted).clip(candidates.min_rollouts[drawn.indices], candidates.max_rollouts)
+    shared_factor = np.interp(total, sizes.sum(axis=1), tries)
+    return np.asarray(shared_factor * excess)

@@ -79,6 +79,10 @@ class VarianceModel(msgspec.Struct):
     equations: list[list[float]] = []
     """Discounted normal equations, with their right side as the last column."""
 
+    def predict(self, evidence: Sequence[PromptEvidence]) -> Floats:
+        """Return `predicted_variance` of each prompt."""
+        return np.array([predicted_variance(self.slopes, prompt.predictors()) for prompt in evidence])
+
     def observe(self, predictors: Floats, exposures: Floats, variances: Floats, groups: int) -> None:
         """Take a Newton step with the N rollouts of a batch. The mean of their `variances` [N], which add up to about 1
         a group, is in proportion to `exposures` [N] times the prediction."""

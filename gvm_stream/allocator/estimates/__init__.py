@@ -1,1 +1,1 @@
-"""Estimates of each prompt's acceptance rate, cost and gradient norms, from its earlier groups and its features."""
+"""Estimates of each prompt's pass rate, cost and gradient norms, from its earlier groups and its features."""

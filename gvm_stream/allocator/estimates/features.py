@@ -32,7 +32,7 @@ Tokens = str | Sequence[int] | npt.NDArray[np.integer[Any]]
 
 @dataclass(frozen=True, kw_only=True)
 class Features:
-    """Features of N prompts, from which the allocator learns to predict acceptance rates and costs.
+    """Features of N prompts, from which the allocator learns to predict pass rates and costs.
 
     Example:
 
@@ -50,7 +50,7 @@ class Features:
         vectors: Numbers [N] or vectors [N, D] by name, such as an embedding, in any unit.
         tokens: Token ids of each prompt, or its text. They give the length, too.
         length: Length of each prompt, [N].
-        pass_rate: Earlier acceptance rates from 0 to 1; None where a prompt has none. They are trusted until outcomes
+        pass_rate: Earlier pass rates from 0 to 1; None where a prompt has none. They are trusted until outcomes
             disagree.
     """
 

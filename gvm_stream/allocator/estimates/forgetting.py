@@ -28,7 +28,7 @@ RuleCounts = tuple[float, float, float, float, float]
 
 
 class ForgettingRule:
-    """Base class of the rules that turn the discounted counts of a prompt into the posterior of its acceptance rate."""
+    """Base class of the rules that turn the discounted counts of a prompt into the posterior of its pass rate."""
 
     def update(
         self, prompt: int, counts: Sequence[float], version: int, age: float, successes: int, failures: int, cost: float

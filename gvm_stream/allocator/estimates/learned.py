@@ -1,6 +1,6 @@
 """The forgetting rule with a prior learned from similar prompts, and with learned discounting of old outcomes.
 
-An acceptance rate is modelled as a random walk, whose variance grows with the number of policy versions. So the counts
+A pass rate is modelled as a random walk, whose variance grows with the number of policy versions. So the counts
 of N rollouts are discounted by the factor 1 / (1 + drift x age x N): many rollouts soon lose their precision, but a few
 keep their meaning for long. Successes and failures have a drift each, because a policy that improves outdates failures
 sooner.

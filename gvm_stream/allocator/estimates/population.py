@@ -1,7 +1,7 @@
-"""Population model, fitted to all prompts: predicts each prompt's Beta prior and cost, and the drift of acceptance
+"""Population model, fitted to all prompts: predicts each prompt's Beta prior and cost, and the drift of pass
 rates.
 
-The acceptance rate of a prompt has the prior Beta(k m, k (1 - m)), where logit m and log k are linear in its features.
+The pass rate of a prompt has the prior Beta(k m, k (1 - m)), where logit m and log k are linear in its features.
 Both, and the speeds of drift, follow the likelihood of each group given what was known of its prompt before, so the
 choice of the prompts to sample does not bias them (see `OnlinePrior`). A small k says that prompts which look alike are
 either solved or hopeless.
@@ -131,7 +131,7 @@ class Population:
         self._refresh()
 
     def expect_differences(self, parts: Sequence[HeldOutOutcomes]) -> None:
-        """Count the parts of an evaluation as evidence of response lengths, and of how acceptance rates differ from
+        """Count the parts of an evaluation as evidence of response lengths, and of how pass rates differ from
         their mean, which `expect` takes. Pass rates that were given win."""
         rows = np.vstack([self._mean_row(part.prompts) for part in parts])
         n, rates, tokens = np.array([part[1:] for part in parts]).T

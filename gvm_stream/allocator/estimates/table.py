@@ -136,7 +136,7 @@ class Estimates:
         grad_sq_norms: Sequence[GradNormObservation] = (),
     ) -> None:
         """Learn from a finished group. `successes` and `rewards` are those of the rollouts that say something about the
-        acceptance rate; `rewards` is None if the estimator ignores them. For the others see `observe`."""
+        pass rate; `rewards` is None if the estimator ignores them. For the others see `observe`."""
         if rewards is not None:
             self.rewards.observe(prompt, rewards, successes)
         won = sum(successes)
@@ -192,7 +192,7 @@ class Estimates:
         row[:] = sums
 
     def posterior(self, prompts: Ints, version: int) -> Posterior:
-        """Return the posterior of the acceptance rates [len(prompts)] as seen from policy `version`."""
+        """Return the posterior of the pass rates [len(prompts)] as seen from policy `version`."""
         age = np.maximum(version - self._table[prompts, VERSION], 0)
         return self._rule.posterior(prompts, self._table[prompts, COUNTS].T, version, age)
 

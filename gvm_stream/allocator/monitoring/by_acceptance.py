@@ -1,4 +1,4 @@
-"""Groups, rollouts and tokens by the acceptance rate that was predicted for the prompt."""
+"""Groups, rollouts and tokens by the pass rate that was predicted for the prompt."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ BINS = 10
 
 
 class Bin(msgspec.Struct):
-    """Sums over the groups in one range of expected acceptance rates."""
+    """Sums over the groups in one range of expected pass rates."""
 
     groups: int = msgspec.field(default=0, name="visits")
     rollouts: int = 0
@@ -19,7 +19,7 @@ class Bin(msgspec.Struct):
 
 
 class ByAcceptance(msgspec.Struct):
-    """Sums over groups by the acceptance rate that was expected before them; part of the saved state. Shadow-uniform
+    """Sums over groups by the pass rate that was expected before them; part of the saved state. Shadow-uniform
     groups are left out, because their size is not decided by the policy."""
 
     bins: list[Bin] = msgspec.field(default_factory=lambda: [Bin() for _ in range(BINS)])
@@ -36,5 +36,5 @@ class ByAcceptance(msgspec.Struct):
         found.accepted += group.successes
 
     def table(self) -> list[dict[str, float]]:
-        """Return one row for each range of acceptance rates, for report.json."""
+        """Return one row for each range of pass rates, for report.json."""
         return [{"low": i / BINS, "high": (i + 1) / BINS, **msgspec.to_builtins(b)} for i, b in enumerate(self.bins)]

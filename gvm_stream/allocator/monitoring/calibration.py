@@ -1,4 +1,4 @@
-"""Calibration of the estimates: predicted against observed acceptance rates."""
+"""Calibration of the estimates: predicted against observed pass rates."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def _zeros() -> list[float]:
 
 
 class Calibration(msgspec.Struct):
-    """Sums over rollouts, binned by the acceptance rate that was predicted before their group was sampled."""
+    """Sums over rollouts, binned by the pass rate that was predicted before their group was sampled."""
 
     rollouts: list[float] = msgspec.field(default_factory=_zeros)
     expected: list[float] = msgspec.field(default_factory=_zeros)

@@ -23,7 +23,7 @@ class Census(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     skipped_tokens: dict[str, int]
     """Expected tokens of the groups of all candidates skipped so far, by the state of the prompt at the time."""
     calibration_error: float | None
-    """Mean absolute difference between predicted and observed acceptance rates, over ten bins of the prediction."""
+    """Mean absolute difference between predicted and observed pass rates, over ten bins of the prediction."""
     variance: float | None
     variance_target: float | None
     """Target of the gradient variance, as in `OnlineAllocator`; None while it is not known."""

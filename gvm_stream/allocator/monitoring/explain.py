@@ -34,7 +34,7 @@ class Explanation(msgspec.Struct, frozen=True, kw_only=True):
     groups: int = msgspec.field(name="visits")
     """Number of earlier groups."""
     acceptance: float
-    """Posterior mean of the acceptance rate p. Under a variance target, the rollouts of open groups count too."""
+    """Posterior mean of the pass rate p. Under a variance target, the rollouts of open groups count too."""
     acceptance_interval: tuple[float, float]
     """95 % confidence sequence of p, from the outcomes since the prompt was (re)admitted."""
     reward_variance: float

@@ -1,6 +1,6 @@
 """Token efficiency of the policy relative to uniform allocation, measured during a run.
 
-A random share of groups (shadow-uniform) gets the same number of rollouts whatever the policy says. Two numbers are
+A random share of groups, the control groups, gets the same number of rollouts whatever the policy says. Two numbers are
 taken of every group: its tokens t, and the error x = w^2 sum_j c_j^2 e_j that its rollouts leave in the gradient, where
 c_j are coefficients and e_j squared norms (the noise of independent terms). Averaging more groups makes up for a
 noisier one, so error times tokens is what counts:

@@ -84,7 +84,7 @@ class Monitor:
                 self.calibration.observe(closed, group.first)
         if planner.capabilities.curriculum:
             every = planner.settings.min_rollouts > 1 and not planner.capabilities.changes_groups
-            graded, uniform = planner.settings.coefficient == "rloo", every * planner.shadow_share
+            graded, uniform = planner.settings.coefficient == "rloo", every * planner.control_share
             self.signal_meter.observe_batch(drawn, graded=graded, uniform=uniform)
             self._timed[1].observe_batch(timed, graded=graded, uniform=uniform)
         self.variance = variance / len(batch.groups) ** 2 if batch.groups else math.nan

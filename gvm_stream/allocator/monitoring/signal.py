@@ -24,7 +24,7 @@ from gvm_stream.allocator.types import ClosedGroup
 
 
 class SignalMeter(msgspec.Struct):
-    shadows: int = 0
+    controls: int = msgspec.field(default=0, name="shadows")
     others: int = 0
     mixed: int = 0
     """Number of groups used whose rewards differ."""
@@ -49,7 +49,7 @@ class SignalMeter(msgspec.Struct):
                 if graded:
                     rewards = [member.reward - group.members[0].reward for member in group.members]
                     x = max(sum([reward * reward for reward in rewards]) - sum(rewards) ** 2 / n, 0) / (n - 1)
-                self.shadows += group.shadow
+                self.controls += group.shadow
                 self.mixed += x > 0
                 rows.append((sampling_prob, x, cost or sum([member.tokens for member in group.members]) / n))
         if rows:
@@ -59,9 +59,11 @@ class SignalMeter(msgspec.Struct):
             self.products = ((terms @ terms.T).ravel() + self.products).tolist()
 
     def estimate(self) -> Gain:
-        if min(self.mixed, self.shadows) < MIN_GROUPS or min(self.sums) <= 0:
-            return Gain(None, None, None, self.shadows, self.others)
+        if min(self.mixed, self.controls) < MIN_GROUPS or min(self.sums) <= 0:
+            return Gain(None, None, None, self.controls, self.others)
         signs = np.array([1.0, -1.0, -1.0, 1.0])
         log_gain, slopes = float(signs @ np.log(self.sums)), signs / self.sums
         half = Z95 * math.sqrt(max(float(np.outer(slopes, slopes).ravel() @ self.products), 0.0))
-        return Gain(math.exp(log_gain), math.exp(log_gain - half), math.exp(log_gain + half), self.shadows, self.others)
+        return Gain(
+            math.exp(log_gain), math.exp(log_gain - half), math.exp(log_gain + half), self.controls, self.others
+        )

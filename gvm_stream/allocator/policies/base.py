@@ -54,7 +54,7 @@ class PromptStats:
     prompts: Ints
     """Positions of the prompts."""
     posterior: Posterior
-    """Posterior of the acceptance rates."""
+    """Posterior of the pass rates."""
     grad_sq_norm_success: Floats
     """Expected ||grad log pi||^2 of an accepted rollout; `grad_sq_norm_failure` is that of a rejected one."""
     grad_sq_norm_failure: Floats
@@ -87,7 +87,7 @@ class PromptStats:
     time: TimeModel | None = None
     """None unless costs in seconds were given."""
     prior: Posterior | None = None
-    """Distribution of the acceptance rates without the prompts' own outcomes; None if the policy does not need it."""
+    """Distribution of the pass rates without the prompts' own outcomes; None if the policy does not need it."""
 
     def group_seconds(self, rollouts: int) -> Floats:
         """Return the expected seconds [B] of a group of each prompt; without `time`, its expected tokens.
@@ -376,7 +376,7 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         """Return factors [B] on the weights that the prompts have in the objective.
 
         Args:
-            posterior: Posterior of the acceptance rates of B prompts.
+            posterior: Posterior of the pass rates of B prompts.
         """
         return 1.0
 

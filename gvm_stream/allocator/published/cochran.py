@@ -88,7 +88,7 @@ class Cochran(Neyman, frozen=True, kw_only=True):
         """Return the plan of `neyman` for these values. Raise ValueError for the coefficient raft."""
         if view.coefficient == "raft":
             raise ValueError(
-                "cochran compares prompts by the gradients of their acceptance rates: with accepted rollouts only use "
+                "cochran compares prompts by the gradients of their pass rates: with accepted rollouts only use "
                 "the coefficient reinforce, not raft"
             )
         return super().plan(view, budget)

@@ -54,7 +54,7 @@ class Elimination(Neyman, frozen=True, kw_only=True):
     """Prompts whose value is above this quantile of the active prompts have q = 1, so that training does not narrow
     down on a few."""
     margin: float = MARGIN
-    """A prompt is hopeless if its expected acceptance rate is within this of 0, and solved if within this of 1."""
+    """A prompt is hopeless if its expected pass rate is within this of 0, and solved if within this of 1."""
     min_visits: int = MIN_GROUPS
     """Until a prompt has had this many groups, the margin is `EARLY_MARGIN` times as wide. Where many gold answers are
     wrong, a single failure would otherwise eliminate the hard prompts, too."""

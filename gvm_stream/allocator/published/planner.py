@@ -50,9 +50,9 @@ class PolicyPlanner(GroupPlanner):
         self.signal_threshold = math.inf
         """The `threshold` of `RewardScale.has_signal`. A caller whose baseline is the estimated pass rate sets it."""
         if settings.capabilities.is_control:
-            self.shadow_share = 0.0
+            self.control_share = 0.0
         if self.capabilities.curriculum:  # half of them are drawn uniformly, half among the selected prompts
-            self.shadow_share *= 0.5 if settings.max_rollouts > 1 else 0.0
+            self.control_share *= 0.5 if settings.max_rollouts > 1 else 0.0
 
     # --- plans ---
 
@@ -68,7 +68,7 @@ class PolicyPlanner(GroupPlanner):
             return self.prompt_stats(positions, version, self._rng(step, stream, len(exclude)), step)
 
         count, budget = self.settings.prompts_per_step, self._usable_budget(self.settings.budget)
-        request = SelectionRequest(prompts, count, budget, version, busy, stats_of, self.shadow_share, exclude)
+        request = SelectionRequest(prompts, count, budget, version, busy, stats_of, self.control_share, exclude)
         chosen = self.selector.choose(request)
         if not chosen.positions:
             return []
@@ -88,29 +88,29 @@ class PolicyPlanner(GroupPlanner):
         rng = self._rng(step, 0, earlier)
         stats = self.prompt_stats(np.array(prompts), version, rng, step)
         mean = max(self.control_rollouts, 2 if self.capabilities.curriculum else 1)
-        share = self.shadow_share
+        share = self.control_share
         if budget is not None:  # keeps their share of all rollouts if the other groups have fewer
             share *= min(1.0, budget.rollouts / mean)
         if self.capabilities.curriculum:
             share /= 1 - share  # of those that were not drawn uniformly
-        shadow = rng.random(len(prompts)) < share
+        is_control = rng.random(len(prompts)) < share
         sampling_probs = np.ones(len(prompts))
         if selection is not None:
             stats, sampling_probs = replace(stats, weight=stats.weight * selection.weights), selection.sampling_probs
-            shadow = (np.arange(len(prompts)) < selection.shadows) | (shadow & self.capabilities.curriculum)
+            is_control = (np.arange(len(prompts)) < selection.controls) | (is_control & self.capabilities.curriculum)
         rollouts = (math.floor(mean) + (rng.random(len(prompts)) < mean % 1)).astype(np.int64)
         rules: list[StoppingRule | None] = [None] * len(prompts)
-        rest, target_rules = np.flatnonzero(~shadow), list[TargetRule | None]([None] * len(prompts))
+        rest, target_rules = np.flatnonzero(~is_control), list[TargetRule | None]([None] * len(prompts))
         if len(rest) and self.settings.variance_target:
             rounds = self.capabilities.design == "sequential"
             own_rules = leave_one_out_rules(
                 self.feedback, stats.take(rest), self.estimates, self.settings, rounds=rounds
             )
             for i, own_rule in zip(rest.tolist(), own_rules, strict=True):
-                target_rules[i], rollouts[i] = own_rule, own_rule.read(()).round_end
+                target_rules[i], rollouts[i] = own_rule, own_rule.first_round()
         elif len(rest):
-            if isinstance(budget, Rollouts):  # the rollouts of shadow-uniform groups are part of the total
-                per_prompt = (budget.rollouts * len(prompts) - int(rollouts[shadow].sum())) / len(rest)
+            if isinstance(budget, Rollouts):  # the rollouts of control groups are part of the total
+                per_prompt = (budget.rollouts * len(prompts) - int(rollouts[is_control].sum())) / len(rest)
                 budget = Rollouts(rollouts=min(max(per_prompt, stats.min_rollouts), stats.max_rollouts))
             plan = self._apply(stats.take(rest), self._usable_budget(budget or self.settings.budget))
             if plan.rollouts.min() < 0:
@@ -123,7 +123,7 @@ class PolicyPlanner(GroupPlanner):
         plans_variance = not self.settings.variance_target and (selection is not None or self.settings.relative_target)
         if plans_variance and self.estimates.knows_costs:  # before, the unit of the squared norms is not known
             self.planned_variance = self._variance_of_plan(stats, rollouts)
-        columns = (rollouts.tolist(), stats.weight.tolist(), _priors(stats), shadow.tolist(), rules)
+        columns = (rollouts.tolist(), stats.weight.tolist(), _priors(stats), is_control.tolist(), rules)
         between_prompts = self.policy.between_prompts(stats).tolist()
         return [
             PlannedGroup(*row)

@@ -34,7 +34,7 @@ class SelectionRequest(NamedTuple):
     """Whether a prompt has an open group."""
     stats: Callable[[Ints, int], PromptStats]
     """The statistics of some prompts, with the random stream of this number."""
-    shadow_share: float
+    control_share: float
     """Share of the prompts to draw uniformly, as controls."""
     exclude: frozenset[int] = frozenset()
     """Prompts that the batch has already."""
@@ -116,7 +116,7 @@ class WeightedDraw(PromptSelector):
         if not len(candidates):
             return ChosenPrompts([])
         stats, (strata, shares) = request.stats(candidates, SELECTION_STREAM), request.prompts.strata.of(candidates)
-        selection = self.select(stats, count, strata, shares, request.shadow_share)
+        selection = self.select(stats, count, strata, shares, request.control_share)
         return ChosenPrompts(candidates[selection.indices].tolist(), selection=selection)
 
     def candidates_for(self, count: int) -> int:
@@ -127,15 +127,15 @@ class WeightedDraw(PromptSelector):
             self._draw.expect(self.elimination.chances(stats))
 
     def select(
-        self, stats: PromptStats, count: int, strata: Ints, shares: Floats | None = None, shadow_share: float = 0.0
+        self, stats: PromptStats, count: int, strata: Ints, shares: Floats | None = None, control_share: float = 0.0
     ) -> Selection:
         """Draw `count` of the candidates in `stats`, as `CandidateDraw.select` does."""
         policy = self.elimination
         drawn = self._draw.select(
-            lambda members: policy.chances(stats.take(members)), count, strata, shares, shadow_share, stats.rng
+            lambda members: policy.chances(stats.take(members)), count, strata, shares, control_share, stats.rng
         )
         self._draw.count_skipped(drawn, policy.states(stats.posterior, stats.groups, stats.grades), stats.cost)
-        undone = policy.unbiased & (drawn.indices >= drawn.shadows)
+        undone = policy.unbiased & (drawn.indices >= drawn.controls)
         return drawn._replace(weights=np.where(undone, 1 / drawn.sampling_probs, 1.0))
 
     def thin(self, stats: PromptStats, offered: int) -> Selection:
@@ -145,7 +145,7 @@ class WeightedDraw(PromptSelector):
         indices = np.flatnonzero(stats.rng.random(offered) < scores[:offered])
         sampling_probs = scores[indices] / scores.mean()
         weights = np.where(self.elimination.unbiased, 1 / sampling_probs, 1.0)
-        return Selection(indices, sampling_probs, weights, shadows=0)
+        return Selection(indices, sampling_probs, weights, controls=0)
 
     def state_dict(self) -> dict[str, Any]:
         return self._draw.state_dict()

@@ -8,7 +8,6 @@ import numpy as np
 
 from gvm_stream.allocator.adaptive.feedback import RuleFeedback
 from gvm_stream.allocator.adaptive.rule import TargetRule
-from gvm_stream.allocator.adaptive.variance import predicted_variance
 from gvm_stream.allocator.arrays import Floats
 from gvm_stream.allocator.estimates.table import Estimates
 from gvm_stream.allocator.policies import PromptStats
@@ -19,7 +18,7 @@ def leave_one_out_rules(
     feedback: RuleFeedback, view: PromptStats, estimates: Estimates, settings: Settings, *, rounds: bool
 ) -> list[TargetRule]:
     evidence, slopes = feedback.evidence(view, estimates), feedback.model.slopes
-    variance = view.weight**2 * np.array([predicted_variance(slopes, one.predictors()) for one in evidence])
+    variance = view.weight**2 * feedback.model.predict(evidence)
     scale = math.exp(feedback.correction) * _scale(variance, np.array([one.cost for one in evidence]), settings)
     return [
         TargetRule(one, slopes, scale * weight, view.min_rollouts, view.max_rollouts, rounds)

@@ -275,7 +275,7 @@ def gvm_sample_sizes(
 @register("gvm_two_stage")
 class GvmTwoStage(Policy, frozen=True, kw_only=True):
     """GVM as published (arXiv 2505.02391, Algorithm 2): a pilot of every prompt, which counts in the budget but is not
-    trained on, then Proposition 1 on its acceptance rates. Both stages together use budget.rollouts per prompt; the
+    trained on, then Proposition 1 on its pass rates. Both stages together use budget.rollouts per prompt; the
     bounds on the rollouts of a group do not apply.
 
     A prompt without an accepted pilot rollout is left out of the step, which weights prompts by 1 - (1-p)^pilot. G is

@@ -31,7 +31,7 @@ class Selection(NamedTuple):
     """Inclusion probability, divided by that of a uniform draw from the same stratum."""
     weights: Floats
     """Importance weights: 1 / `sampling_probs` if the draw is to be undone, otherwise 1."""
-    shadows: int
+    controls: int
     """Number of leading entries that were drawn uniformly, as control groups. Their importance weight is 1."""
 
 
@@ -64,19 +64,19 @@ class CandidateDraw:
         count: int,
         strata: Ints,
         shares: Floats | None,
-        shadow_share: float,
+        control_share: float,
         rng: np.random.Generator,
     ) -> Selection:
         """Draw `count` of M candidates, or all if they are fewer. `strata` [M] has the stratum of each, and `scores_of`
         gives the scores of a stratum's members. `shares` [S] has the fraction of all groups that each stratum is to
-        get; None for that of the candidates. The control groups (`shadow_share`) go to the leading candidates, so the
+        get; None for that of the candidates. The control groups (`control_share`) go to the leading candidates, so the
         candidates must be in random order."""
         count = min(count, len(strata))
-        shadows = min(int(rng.binomial(count, shadow_share)), count - 1)
+        controls = min(int(rng.binomial(count, control_share)), count - 1)
         if shares is None:
-            quotas = (count - shadows) * np.bincount(strata[shadows:]) / (len(strata) - shadows)
+            quotas = (count - controls) * np.bincount(strata[controls:]) / (len(strata) - controls)
         else:
-            quotas = self._quotas(count - shadows, strata[:shadows], strata[shadows:], shares)
+            quotas = self._quotas(count - controls, strata[:controls], strata[controls:], shares)
         scores, inclusion, sampling_probs = np.ones(len(strata)), np.zeros(len(strata)), np.ones(len(strata))
         means = []
         for stratum in np.flatnonzero(quotas):
@@ -84,17 +84,17 @@ class CandidateDraw:
             scores[members] = scores_of(members)
             if len(members) >= MIN_CANDIDATES:
                 means.append(float(scores[members].mean()))
-            free = members[members >= shadows]
+            free = members[members >= controls]
             inclusion[free] = capped_shares(scores[free], quotas[stratum])
             scale = (inclusion[free] / scores[free]).max()
             sampling_probs[members] = np.minimum(scale * scores[members], 1) / inclusion[free].mean()
         self._mean_score += (min(means or [float(scores.mean())]) - self._mean_score) / 2
 
         # In this order, each stratum and each range of scores gets its expected number, give or take one.
-        order = shadows + np.lexsort((scores[shadows:], strata[shadows:]))
+        order = controls + np.lexsort((scores[controls:], strata[controls:]))
         drawn = order[systematic_sample(inclusion[order], rng.random())]
-        indices = np.concatenate([np.arange(shadows), np.sort(drawn)])
-        return Selection(indices, sampling_probs[indices], np.ones(len(indices)), shadows)
+        indices = np.concatenate([np.arange(controls), np.sort(drawn)])
+        return Selection(indices, sampling_probs[indices], np.ones(len(indices)), controls)
 
     def count_skipped(self, drawn: Selection, states: Ints, costs: Floats) -> None:
         """Count the tokens of the candidates that were not drawn, from the states and the costs [M] of all."""

@@ -1,4 +1,4 @@
-"""Confidence sequence of an acceptance rate: intervals that hold at all times at once, whatever the stopping rule.
+"""Confidence sequence of a pass rate: intervals that hold at all times at once, whatever the stopping rule.
 
 The method is Robbins' mixture (1970). Under rate p, the likelihood of the outcomes averaged over Beta(1/2, 1/2),
 divided by that of p, is a martingale with mean 1. By Ville's inequality it ever reaches 1/alpha with probability at

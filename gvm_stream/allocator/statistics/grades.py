@@ -1,4 +1,4 @@
-"""Variance of graded rewards, given the acceptance rate p: Var(r) = gap p(1-p) + within.
+"""Variance of graded rewards, given the pass rate p: Var(r) = gap p(1-p) + within.
 
 Both terms are measured within groups, so neither a prompt's own level of rewards nor the progress of training counts as
 variance. Their unit is taken from the rewards, so shifting and scaling those changes nothing.

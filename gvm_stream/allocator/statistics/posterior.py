@@ -1,4 +1,4 @@
-"""Posterior of the acceptance rates: a mixture of two Beta distributions (fast and slow decay) for every prompt."""
+"""Posterior of the pass rates: a mixture of two Beta distributions (fast and slow decay) for every prompt."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ BLOCK = 512
 
 @dataclass(frozen=True)
 class Posterior:
-    """Posterior of the acceptance rates p of B prompts. Arrays are [B]; Beta parameters (a, b) are above 0."""
+    """Posterior of the pass rates p of B prompts. Arrays are [B]; Beta parameters (a, b) are above 0."""
 
     fast_a: Floats
     fast_b: Floats

@@ -1,4 +1,4 @@
-"""Beta prior of the acceptance rates of prompts, fitted to the groups as they come (empirical Bayes)."""
+"""Beta prior of the pass rates of prompts, fitted to the groups as they come (empirical Bayes)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Variance of a prompt's gradient estimate per rollout, from acceptance rates and squared norms. Arrays are [B].
+"""Variance of a prompt's gradient estimate per rollout, from pass rates and squared norms. Arrays are [B].
 
 E+ is the expected squared norm of the score grad log pi(y) of accepted rollouts, E- that of the others.
 """
