@@ -36,7 +36,6 @@ nav:
       - rewards.md
       - environments.md
       - allocation.md
-      - losses.md
       - scaling.md
       - operating.md
       - extending.md
@@ -45,6 +44,7 @@ nav:
   - Reference:
       - configuration.md
       - policies.md
+      - losses.md
       - learner.md
       - api.md
       - metrics.md

@@ -1,4 +1,4 @@
-"""Write docs/configuration.md, docs/api.md and docs/report.md from the code: `python ops/references.py`.
+"""Write the pages on keys, names, metrics and report.json in docs/ from the code: `python ops/references.py`.
 
 The API is read from the source files and not imported. So neither TRL nor verl is needed.
 """
@@ -6,12 +6,13 @@ The API is read from the source files and not imported. So neither TRL nor verl 
 from __future__ import annotations
 
 import ast
+import copy
 import functools
 import inspect
 import json
 import re
 import textwrap
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import zip_longest
 from pathlib import Path
 
@@ -25,6 +26,7 @@ from gvm_stream.config.sizes import BATCH_ROLLOUTS, LARGEST
 from gvm_stream.estimators.advantages import ADVANTAGES
 from gvm_stream.estimators.demonstrations import DEMONSTRATIONS
 from gvm_stream.estimators.losses import LOSSES
+from gvm_stream.metrics.table import TABLE
 from gvm_stream.wire.report import RunReport
 
 ROOT = Path(__file__).parents[1]
@@ -53,19 +55,71 @@ PUBLIC: dict[str, str] = {
 }
 """Module -> its public names. None given: its `__all__`, or else its classes, functions and explicit re-exports."""
 
+DESCRIBED: dict[str, str] = {
+    "train": "",
+    "TrainResult": "save_model",
+    "Settings": "",
+    "BatchAllocator": "describe candidates_for select sizes commit set_costs metrics state_dict load_state_dict",
+    "OnlineAllocator": "add ask tell batch commit explain state_dict load_state_dict redo_uncommitted",
+    "Scored": "",
+    "stream_batches": "",
+    "RolloutResult": "",
+    "TrainingBatch": "",
+    "WeightedRollout": "",
+    "FixedGroups": "step finish",
+    "Features": "",
+    "Costs": "",
+    "Policy": "values select",
+    "Method": "enabled validate shared_config state_dict load_state_dict",
+    "PromptMethod": "choose group_began prepare_prompt rollout_scored group_closed",
+    "RequestMethod": "max_extra_tokens setup_producer prompt_requests response_requests",
+    "LearnerMethod": "setup augment_batch before_batch before_step around_forward loss_terms after_batch",
+    "Advantage": "of_group of_batch",
+    "Group": "",
+    "Loss": "terms",
+    "Responses": "",
+    "BlockingVerifier": "verify",
+    "Verifier": "verify",
+    "VerifyItem": "",
+    "VerdictScored": "",
+    "GRPOTrainer": "",
+}
+"""The public names that most programs need, with their main methods. The page only lists the other names."""
+
 CONFIGURATION = f"""\
-A run reads one TOML file. Any key can be overridden on the command line, as in `--run.steps=50`, and
-`gvm-stream config RUN.toml` prints the values that result. Relative paths of data, model, keys and reward functions
-refer to the folder of the file if they exist there. [Some keys](operating.md#resuming) cannot change when a run is
-resumed. The options of policies have further bounds, which an error message states. A configuration may have up to
-2 MiB and 32 levels of nesting, and its chat template up to 1 MiB. A batch may have up to {BATCH_ROLLOUTS:,} rollouts.
+A run reads one TOML file. Any key can be overridden on the command line, as in `--run.steps=50`. Relative paths refer
+to the folder of the file if they exist there. A file may have up to 2 MiB, and a batch {BATCH_ROLLOUTS:,} rollouts.
+
+This page explains the usual keys and only names the others. **`gvm-stream config RUN.toml` prints every key with its
+value and meaning.** The defaults are those of the default recipe, and `init` and `train`
+[choose many values themselves](training.md#what-is-chosen-for-you).
 
 ## The keys that matter most
-
-Most runs need no others. The defaults on this page are those of the default recipe. Another recipe
-changes the keys of its method, and `init` and `train`
-[choose many values themselves](training.md#what-is-chosen-for-you).
 """
+RARE_KEYS = {
+    "run": "log_format rollouts_mib max_judge_calls max_judge_tokens",
+    "data": "source heldout_by revision train_split heldout_split sheet column_names convention whole_rows "
+    "image_column",
+    "data.train_sets.NAME": "source name revision split prompt_column prompt_template answer_column choice_columns "
+    "choice_answer column_names sheet system",
+    "environment": "options size second_cost turn_cost",
+    "allocation": "design coefficient objective_power budget tokens_per_prompt relative_variance price cost keep "
+    "estimates memory_versions prior learn_prior change_point retire_alpha dead_below solved_above readmit_versions "
+    "on_close rounds_ahead prompt_token_cost",
+    "stream": "nccl_address heartbeat_s spool max_message_mib",
+    "producer": "weights_cache canary_tolerance self_test",
+    "verifier": "function bad_golds flaky_share quarantine_flaky recycle_after options",
+    "verifier.code": "output_kib tolerance",
+    "verifier.http": "timeout_s retries",
+    "verifier.judge": "retries token_cost",
+    "verifier.reward_model": "batch_tokens",
+    "learner": "advantage_options loss_options demonstrations_options teacher_revision teacher_top_k delta_l_power "
+    "split_groups optimizer_options muon_lr muon_momentum average bema bema_correction ess_scaling snr_scaling "
+    "gradient_agreement max_logprob_mismatch energies recompute_above_tokens attention reduce_gradients",
+    "data.heldout_sets.NAME": "*",
+    "data.reasoning_gym": "*",
+}
+"""Section -> the keys that the page names without explaining them."""
 MAIN_KEYS = {
     "model.path": "The [model](data.md#models) to train: a folder or a hub name.",
     "data.train": "The [training prompts](data.md#your-data).",
@@ -89,13 +143,16 @@ MAIN_KEYS = {
     "learner.lora_rank": "The rank of a [LoRA adapter](data.md#lora). 0 trains all weights.",
     "learner.micro_batch_tokens": "The tokens in one forward pass. Lower it to save memory.",
     "learner.device": "Where to train. `auto` takes a GPU if there is one.",
-    "producer.engine": "The [inference engine](scaling.md#engines). Use `vllm` on GPUs.",
     "eval.prompts": "The size of an [evaluation](training.md#evaluation).",
     "eval.every_steps": "The batches between evaluations.",
 }
 SECTION = re.compile(r"^(Examples?|Args|Attributes|Returns|Yields|Raises|Notes?):$", re.MULTILINE)
 """The heading of a section in a docstring of Google's style."""
 API = """\
+This page describes the names that most programs need, and lists the other public ones. For those, and for the further
+methods of a class, read the docstring, as with `help(gvm_stream.allocator.OnlineAllocator)`.
+[Extending](extending.md) shows the base classes in use.
+
 ## What is public
 
 Later versions keep these working, or `CHANGELOG.md` gives the upgrade step:
@@ -107,17 +164,25 @@ Later versions keep these working, or `CHANGELOG.md` gives the upgrade step:
 - the HTTP [routes](operating.md#trackers-and-endpoints) of the processes;
 - the [stored formats](operating.md#stored-formats) of runs, allocator states and checkpoints.
 
-**Everything else is internal** and may change. The fields of a class are also the arguments of its constructor; a
-subclass has those of its bases, too. [extending.md](extending.md) shows the base classes in use.
+**Everything else is internal** and may change.
 """
 REPORT = """\
-The allocator writes `RUN/report.json` when a run ends, also when it failed or was interrupted. `TrainResult.report` is
-the same as a dict, and [`gvm-stream report`](operating.md#the-report) shows it as a page. Its type in Python
-is `RunReport` in `gvm_stream/wire/report.py`.
-
-Keys are only ever added. Those marked † are missing in the reports of some earlier releases. A figure that was not
+A run writes `RUN/report.json` when it ends, even if it has failed. `TrainResult.report` is the same as a dict, and
+[`gvm-stream report`](operating.md#the-report) shows it as a page. Later versions only add keys. A figure that was not
 measured or is not finite is null.
+
+This page has the main objects. [The file of their types](../{source}) explains every key of the others.
 """
+MAIN_OBJECTS = ("RunReport", "AllocationReport", "GainReport", "RowToCheck", "HistoryReport")
+METRICS = """\
+Every process serves Prometheus metrics at `http://HOST:PORT/metrics`, on `metrics.port` or the next free port. That
+endpoint has the full description of each metric, and the buckets of histograms.
+
+A gauge is NaN until its value has been measured. Counters may start again with a process, so use `rate` and `increase`.
+Labels have only the values that are listed here or named by the configuration, so the number of series never grows.
+There are [dashboards and alerts](operating.md#dashboards-and-alerts) for these metrics.
+"""
+ROLES = {"every": "Every process", "allocator": "Allocator", "producer": "Producers", "learner": "Learner"}
 
 
 def wrap(text: str, first: str = "") -> str:
@@ -160,19 +225,20 @@ def paragraphs(text: str) -> Iterator[str]:
             yield f"```\n{textwrap.dedent(block)}\n```" if block.startswith("    ") else prose(block)
 
 
-def description(docstring: str) -> str:
+def description(docstring: str, defaults: Mapping[str, str] | None = None) -> str:
     """Return all of a docstring that has sections, and the introduction of any other."""
     opening, *rest = SECTION.split(docstring)
     if not rest:
         return introduction(docstring)
-    blocks = list(paragraphs(opening))
+    blocks, defaults = list(paragraphs(opening)), defaults or {}
     for heading, text in zip(rest[::2], rest[1::2], strict=True):
         end = re.search(r"^(?=\S)|\Z", text, re.MULTILINE).start()
         body = textwrap.dedent(text[:end]).strip("\n")
         blocks.append(f"**{heading}**")
         if heading in ("Args", "Attributes", "Raises"):
             entries = (entry.partition(":") for entry in re.split(r"\n(?=\S)", body))
-            blocks.append("\n".join(wrap(f"`{name}`: {prose(meaning)}", "- ") for name, _, meaning in entries))
+            items = (f"`{name}{defaults.get(name, '')}`: {prose(meaning)}" for name, _, meaning in entries)
+            blocks.append("\n".join(wrap(item, "- ") for item in items))
         else:
             blocks += paragraphs(body)
         blocks += paragraphs(text[end:])
@@ -225,52 +291,66 @@ def public_names(module: str) -> list[str]:
     return names
 
 
-def signature(node: ast.stmt) -> str:
-    if isinstance(node, ast.ClassDef):
-        bases = ", ".join(map(ast.unparse, node.bases)).replace("AllocatingTrainer", "trl.GRPOTrainer")
-        return f"class {node.name}({bases})" if bases else f"class {node.name}"
-    if not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-        text = re.sub(r"_Not(?:Given|Named)\((.*)\)", r"\1", ast.unparse(node))  # these mark the defaults of Settings
-        return re.sub(r"_default_budget\((.*)\)", r"Rollouts(rollouts=\1)", text)
-    returns = ast.unparse(node.returns) if node.returns else "None"
-    decorators = {ast.unparse(decorator) for decorator in node.decorator_list}
-    if decorators & {"property", "cached_property", "functools.cached_property"}:
-        return f"property {node.name}: {returns}"
-    arguments = re.sub(r"^(self|cls)\b(, )?", "", ast.unparse(node.args))
-    arguments = re.sub(r"(?<=\S)=(?=\S)", " = ", arguments)
-    kind = "async " * isinstance(node, ast.AsyncFunctionDef) + "classmethod " * ("classmethod" in decorators)
-    return f"{kind}{node.name}({arguments}) -> {returns}"
+def expression(node: ast.expr) -> str:
+    text = re.sub(r"_Not(?:Given|Named)\((.*)\)", r"\1", ast.unparse(node))  # these mark the defaults of Settings
+    return re.sub(r"_default_budget\((.*)\)", r"Rollouts(rollouts=\1)", text)
 
 
-def members(node: ast.ClassDef) -> Iterator[str]:
-    """Yield the list of a class's fields and plain methods, and then the methods whose docstrings have sections."""
-    seen, items, detailed = set(), [], []
-    for name, member, docstring in statements(node.body):
-        if name in seen or (name.startswith("_") and name not in ("__init__", "__enter__", "__aenter__")):
-            continue
-        seen.add(name)
-        text = signature(member)
-        if SECTION.search(docstring):
-            detailed += [f"#### `{node.name}.{name}`", wrap(f"`{text}`"), description(docstring)]
-        elif "description=" not in text:  # keys are in configuration.md
-            items.append(wrap(f"`{text}`" + (f": {summary(docstring)}" if docstring else ""), "- "))
+def call(name: str, node: ast.FunctionDef | ast.AsyncFunctionDef) -> str:
+    """Return how a function is called, without the types of its arguments."""
+    arguments = copy.deepcopy(node.args)
+    for argument in ast.walk(arguments):
+        if isinstance(argument, ast.arg):
+            argument.annotation = None
+    text = re.sub(r"^(self|cls)\b(, )?", "", ast.unparse(arguments))
+    return f"{'async ' * isinstance(node, ast.AsyncFunctionDef)}{name}({text})"
+
+
+def described_class(node: ast.ClassDef, docstring: str) -> Iterator[str]:
+    """Yield the constructor, the docstring, the fields that this leaves out, and the main methods."""
+    members = {name: (member, text) for name, member, text in statements(node.body)}
+    fields = {name: pair for name, pair in members.items() if isinstance(pair[0], ast.AnnAssign) and name[0] != "_"}
+    defaults = {name: f"={expression(field.value)}" for name, (field, _) in fields.items() if field.value}
+    if "__init__" in members:
+        yield wrap(f"`{call(node.name, members['__init__'][0])}`")
+    yield description(docstring, defaults if "Args:" in docstring else None)
+    items = [
+        f"`{name}{defaults.get(name, '')}`" + (f": {summary(text)}" if text else "")
+        for name, (_, text) in fields.items()
+        if f"    {name}:" not in docstring
+    ]
+    detailed = []
+    for name in DESCRIBED[node.name].split():
+        method, text = members[name]
+        if SECTION.search(text):
+            detailed += [f"#### `{node.name}.{name}`", wrap(f"`{call(name, method)}`"), description(text)]
+        else:
+            items.append(f"`{call(name, method)}`" + (f": {summary(text)}" if text else ""))
     if items:
-        yield from ("**Members**", "\n".join(items))
+        yield from ("**Members**", "\n".join(wrap(item, "- ") for item in items))
     yield from detailed
+
+
+def listed(label: str, names: Iterable[str]) -> str:
+    text = ", ".join(f"`{name}`" for name in names)
+    return text and wrap(f"{label}: {text}.")
 
 
 def api() -> str:
     blocks = ["# Python API", NOTICE, API.rstrip()]
     for module in PUBLIC:
-        path = f"gvm_stream.{module}"
-        blocks += [f"## `{path}`", description(ast.get_docstring(source(path)) or "")]
-        if module == "config":
-            blocks.append("The fields of the sections are the [configuration keys](configuration.md).")
-        for name in public_names(module):
+        path, names = f"gvm_stream.{module}", public_names(module)
+        main = [name for name in DESCRIBED if name in names]
+        others = (name for name in names if name not in main)
+        blocks += [f"## `{path}`", introduction(ast.get_docstring(source(path)))]
+        blocks.append(listed("Names beside those below" if main else "Names", others))
+        for name in main:
             node, docstring = definition(path, name)
-            blocks += [f"### `{name}`", wrap(f"`{signature(node)}`"), description(docstring)]
+            blocks.append(f"### `{name}`")
             if isinstance(node, ast.ClassDef):
-                blocks += members(node)
+                blocks += described_class(node, docstring)
+            else:
+                blocks += [wrap(f"`{call(name, node)}`"), description(docstring)]
     return "\n\n".join(filter(None, blocks)) + "\n"
 
 
@@ -284,36 +364,12 @@ def bare(kind: types.Type) -> types.Type:
     return kind.type if isinstance(kind, types.Metadata) else kind
 
 
-def type_name(kind: types.Type) -> str:
-    match kind := bare(kind):
-        case types.LiteralType():
-            return ", ".join(f"`{toml(value)}`" for value in kind.values)
-        case types.UnionType():
-            return " or ".join(type_name(one) for one in kind.types if not isinstance(one, types.NoneType))
-        case types.TupleType():
-            return f"list of {len(kind.item_types)} × {type_name(kind.item_types[0])}"  # noqa: RUF001
-        case types.CollectionType():
-            return f"list of {type_name(kind.item_type)}"
-        case types.DictType():
-            return "table" if isinstance(kind.value_type, types.AnyType) else f"table of {type_name(kind.value_type)}"
-        case types.StructType():
-            return "sections"
-    return {types.IntType: "integer", types.FloatType: "number", types.StrType: "text", types.BoolType: "boolean"}[
-        type(kind)
-    ]
-
-
-def bounds(kind: types.Type) -> str:
+def choices(kind: types.Type) -> list[str]:
     kind = bare(kind)
-    signs = {"gt": ">", "ge": "≥", "lt": "<", "le": "≤", "min_length": "length ≥", "max_length": "length ≤"}
-    found = [f"{sign} {value:g}" for name, sign in signs.items() if (value := getattr(kind, name, None)) is not None]
-    if pattern := getattr(kind, "pattern", None):
-        if choices := re.fullmatch(r"\^\((.*)\|\.\+:\.\+\)\$", pattern):
-            found += [*(f'`"{name}"`' for name in choices[1].split("|")), "`module:Class`"]
-        else:
-            found.append(f"matches `{pattern}`")
-    inner = [*getattr(kind, "types", ()), getattr(kind, "item_type", None), getattr(kind, "value_type", None)]
-    return ", ".join(filter(None, [*found, "; or ".join(filter(None, (bounds(one) for one in inner if one)))]))
+    if isinstance(kind, types.LiteralType):
+        return list(kind.values)
+    named = re.fullmatch(r"\^\((.*)\|\.\+:\.\+\)\$", getattr(kind, "pattern", None) or "")
+    return [*named[1].split("|"), "module:Class"] if named else []
 
 
 def default_of(field: types.Field, key: str) -> str:
@@ -322,23 +378,27 @@ def default_of(field: types.Field, key: str) -> str:
     return "required" if field.required else "not set" if default is None else f"`{toml(default)}`"
 
 
+def key_meaning(field: types.Field) -> str:
+    return (getattr(field.type, "extra_json_schema", None) or {}).get("description", "")
+
+
 def table(fields: list[types.Field], prefix: str, meanings: Mapping[str, str]) -> str:
-    rows = [["key", "type", "default", "bounds", "meaning"], ["---"] * 5]
+    rows = ["| key | default | meaning |", "|---|---|---|"]
     for field in fields:
-        meaning = (getattr(field.type, "extra_json_schema", None) or {}).get("description") or meanings.get(field.name)
-        meaning = prose(" ".join((meaning or "").split()))
-        key = f"{prefix}{field.name}"
-        limits = bounds(field.type) + (f", ≤ {LARGEST[key]}" if key in LARGEST else "")
-        rows.append([f"`{key}`", type_name(field.type), default_of(field, key), limits, meaning])
-    width = 5 if any(row[4] for row in rows[2:]) else 4
-    return "\n".join("| " + " | ".join(cell.replace("|", r"\|") for cell in row[:width]) + " |" for row in rows)
+        key, meaning = f"{prefix}{field.name}", prose(" ".join(meanings.get(field.name, "").split()))
+        if not all(choice in meaning for choice in choices(field.type)):
+            meaning += f" It is one of {', '.join(f'`{toml(choice)}`' for choice in choices(field.type))}."
+        if largest := LARGEST.get(key) or getattr(bare(field.type), "le", None):
+            meaning += f" It is at most {largest:,.0f}."
+        cells = (f"`{key}`", default_of(field, key), meaning)
+        rows.append("| " + " | ".join(cell.replace("|", r"\|") for cell in cells) + " |")
+    return "\n".join(rows)
 
 
-def sections(struct: types.StructType, name: str) -> Iterator[str]:
-    """Yield heading and table of a section, and those of the sections in it."""
-    keys = [field for field in struct.fields if not isinstance(bare(field.type), types.StructType)]
-    if keys:
-        yield from (f"## [{name}]", table(keys, f"{name}.", {}))
+def sections(struct: types.StructType, name: str = "") -> Iterator[tuple[str, list[types.Field]]]:
+    """Yield the name and the keys of a section, and those of the sections in it."""
+    if keys := [field for field in struct.fields if not isinstance(bare(field.type), types.StructType)]:
+        yield name, keys
     for field in struct.fields:
         kind, inner = bare(field.type), f"{name}.{field.name}".lstrip(".")
         if isinstance(kind, types.DictType):
@@ -347,22 +407,41 @@ def sections(struct: types.StructType, name: str) -> Iterator[str]:
             yield from sections(kind, inner)
 
 
-def options(title: str, key: str, options_key: str, classes: Mapping[str, type]) -> Iterator[str]:
-    yield from (f"## {title}", f"`{key}` names one of these, and `{options_key}` is the table of its options.")
+def keys() -> Iterator[str]:
+    for name, fields in sections(types.type_info(Config)):
+        rare = RARE_KEYS.get(name, "").split()
+        usual = [field for field in fields if field.name not in rare and rare != ["*"]]
+        yield f"## [{name}]"
+        if usual:
+            yield table(usual, f"{name}.", {field.name: key_meaning(field) for field in usual})
+        yield listed("Further keys" if usual else "Keys", (field.name for field in fields if field not in usual))
+
+
+def option(field: types.Field) -> str:
+    default = default_of(field, "")
+    return f"`{field.name}={default[1:]}" if default.startswith("`") else f"`{field.name}`"
+
+
+def options(title: str, key: str, options_key: str, classes: Mapping[str, type], page: str) -> Iterator[str]:
+    yield f"## {title}"
+    yield wrap(
+        f"`{options_key}` is a table of options, which are listed here with their defaults. The manual "
+        f"[compares the choices]({page}), and the source of each class has its formula and explains its options."
+    )
+    items, detailed = [], []
     for name, kind in sorted(classes.items()):
         if not kind.__module__.startswith("gvm_stream."):
             continue
-        yield f'### `{key} = "{name}"`'
-        yield prose(inspect.cleandoc(kind.__doc__ or ""))
-        meanings = {
-            field: docstring
-            for base in reversed(kind.__mro__)
-            if base.__module__.startswith("gvm_stream.")
-            for field, _, docstring in statements(definition(base.__module__, base.__name__)[0].body)
-            if docstring
-        }
-        fields = list(types.type_info(kind).fields)
-        yield table(fields, "", meanings) if fields else "No options."
+        fields, choice = list(types.type_info(kind).fields), f'`{key} = "{name}"`'
+        if name == "adaptive":
+            meanings = {
+                field: text for field, _, text in statements(definition(kind.__module__, kind.__name__)[0].body)
+            }
+            detailed += [f"### {choice}", prose(inspect.cleandoc(kind.__doc__)), table(fields, "", meanings)]
+        else:
+            defaults = ", ".join(map(option, fields))
+            items.append(wrap(f"{choice} (`{kind.__name__}`)" + (f": {defaults}" if fields else ""), "- "))
+    yield from ("\n".join(items), *detailed)
 
 
 def main_keys() -> str:
@@ -382,27 +461,19 @@ def configuration() -> str:
         NOTICE,
         CONFIGURATION.rstrip(),
         main_keys(),
-        *sections(types.type_info(Config), ""),
-        *options("Policies", "allocation.policy", "allocation.options", POLICIES),
-        *options("Advantages", "learner.advantage", "learner.advantage_options", ADVANTAGES.classes),
-        *options("Losses", "learner.loss", "learner.loss_options", LOSSES.classes),
-        *options("Demonstrations", "learner.demonstrations", "learner.demonstrations_options", DEMONSTRATIONS.classes),
+        *keys(),
+        *options("Policies", "allocation.policy", "allocation.options", POLICIES, "policies.md"),
+        *options("Advantages", "learner.advantage", "learner.advantage_options", ADVANTAGES.classes, "losses.md"),
+        *options("Losses", "learner.loss", "learner.loss_options", LOSSES.classes, "losses.md#loss-terms"),
+        *options(
+            "Demonstrations",
+            "learner.demonstrations",
+            "learner.demonstrations_options",
+            DEMONSTRATIONS.classes,
+            "losses.md#worked-solutions",
+        ),
     ]
     return "\n\n".join(filter(None, blocks)) + "\n"
-
-
-def json_type(kind: types.Type) -> str:
-    match kind:
-        case types.TypedDictType():
-            return f"[{kind.cls.__name__}](#{kind.cls.__name__.lower()})"
-        case types.UnionType():
-            return " or ".join(map(json_type, kind.types))
-        case types.ListType():
-            item = json_type(kind.item_type)
-            return f"list of ({item})" if isinstance(kind.item_type, types.UnionType) else f"list of {item}"
-        case types.DictType():
-            return "object" if isinstance(kind.value_type, types.AnyType) else f"object of {json_type(kind.value_type)}"
-    return "null" if isinstance(kind, types.NoneType) else type_name(kind)
 
 
 def objects(kind: types.Type) -> Iterator[types.TypedDictType]:
@@ -424,18 +495,30 @@ def key_meanings(module: str, name: str) -> dict[str, str]:
 
 
 def report() -> str:
-    blocks = ["# report.json", NOTICE, REPORT.rstrip()]
-    for cls, kind in {kind.cls: kind for kind in objects(types.type_info(RunReport))}.items():
-        fields = {field.name: field for field in kind.fields}
-        rows = ["| key | type | meaning |", "|---|---|---|"]
-        for key, meaning in key_meanings(cls.__module__, cls.__name__).items():
-            mark, text = " †" * (not fields[key].required), prose(" ".join(meaning.split()))
-            rows.append(f"| `{key}`{mark} | {json_type(fields[key].type)} | {text} |")
-        blocks += [f"## {cls.__name__}", wrap(summary(cls.__doc__)), "\n".join(rows)]
+    blocks = ["# report.json", NOTICE, REPORT.format(source=RunReport.__module__.replace(".", "/") + ".py").rstrip()]
+    kinds = {kind.cls.__name__: kind for kind in objects(types.type_info(RunReport))}
+    for name in MAIN_OBJECTS:
+        cls, fields, items = kinds[name].cls, {field.name: field.type for field in kinds[name].fields}, []
+        for key, meaning in key_meanings(cls.__module__, name).items():
+            inner = next(objects(fields[key]), None)
+            items.append(wrap(f"`{key}`{f' (`{inner.cls.__name__}`)' if inner else ''}: {prose(meaning)}", "- "))
+        blocks += [f"## {name}", wrap(summary(cls.__doc__)), "\n".join(items)]
     return "\n\n".join(blocks) + "\n"
 
 
-PAGES = {"configuration.md": configuration, "api.md": api, "report.md": report}
+def metrics() -> str:
+    blocks = ["# Metrics", NOTICE, METRICS.rstrip()]
+    for role, title in ROLES.items():
+        items = []
+        for spec in (spec for spec in TABLE if spec.role == role):
+            first_sentence = re.split(r"(?<=\.) (?=[A-Z])", spec.help)[0]
+            label = f" By `{spec.label}`: {', '.join(spec.values) or 'as configured'}." if spec.label else ""
+            items.append(wrap(f"`{spec.exposed}` ({spec.kind}): {prose(first_sentence)}{label}", "- "))
+        blocks += [f"## {title}", "\n".join(items)]
+    return "\n\n".join(blocks) + "\n"
+
+
+PAGES = {"configuration.md": configuration, "api.md": api, "metrics.md": metrics, "report.md": report}
 
 if __name__ == "__main__":
     for page, text in PAGES.items():

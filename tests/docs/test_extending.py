@@ -61,10 +61,3 @@ def test_the_classes_work_as_written(tmp_path, monkeypatch) -> None:
     verifier = import_class("verifier.kind", config.verifier.kind, Verifier)(**config.verifier.options)
     assert [verifier.verify(VerifyItem(answer=gold, response="1+1=2\n####2")).reward for gold in "23"] == [1, 0]
     assert own_engine(config.producer.engine).__name__ == "Announcing"
-
-
-def test_the_hooks_that_are_named_exist() -> None:
-    rows = re.findall(r"^\| `(\w*Method)` \|.*\|(.*)\|$", DOCS, re.MULTILINE)
-    assert len(rows) == 4
-    for name, hooks in rows:
-        assert set(re.findall(r"`(\w+)`", hooks)) <= vars(getattr(methods, name)).keys()

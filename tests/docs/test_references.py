@@ -8,7 +8,10 @@ import textwrap
 from importlib import import_module
 
 import pytest
+from msgspec import inspect as types
 
+from gvm_stream.config import Config
+from gvm_stream.metrics.table import TABLE
 from tests.support import ROOT
 
 SCRIPT = runpy.run_path(str(ROOT / "ops" / "references.py"))
@@ -46,8 +49,25 @@ def test_the_sections_of_a_docstring_become_markdown(indent: str) -> None:
     )
 
 
-def test_every_key_has_a_meaning() -> None:
-    keys = (ROOT / "docs" / "configuration.md").read_text().partition("## Policies")[0]
-    meanings = dict(re.findall(r"^\| `([\w.]+)` \|.* \| (.*) \|$", keys, re.MULTILINE))
-    assert {"run.steps", "verifier.code.cpu_s", "data.train_sets.NAME.path"} <= meanings.keys()
-    assert [key for key, meaning in meanings.items() if not meaning] == []
+def test_every_key_has_a_meaning_and_is_named_in_its_section() -> None:
+    page, found = SCRIPT["configuration"](), dict(SCRIPT["sections"](types.type_info(Config)))
+    assert {"run", "verifier.code", "data.train_sets.NAME"} <= found.keys()
+    for name, fields in found.items():
+        section = page.partition(f"## [{name}]\n")[2].partition("\n## ")[0]
+        assert [field.name for field in fields if not SCRIPT["key_meaning"](field)] == []
+        assert [field.name for field in fields if not re.search(rf"[`.]{field.name}`", section)] == []
+        assert set(SCRIPT["RARE_KEYS"].get(name, "").split()) <= {"*", *(field.name for field in fields)}
+
+
+def test_every_public_name_is_on_the_page() -> None:
+    page = SCRIPT["api"]()
+    names = {name for module in SCRIPT["PUBLIC"] for name in SCRIPT["public_names"](module)}
+    assert SCRIPT["DESCRIBED"].keys() <= names
+    assert [name for name in names if f"`{name}`" not in page] == []
+
+
+def test_every_metric_is_listed_with_its_labels() -> None:
+    items = {item.split("`")[1]: item for item in SCRIPT["metrics"]().split("\n- ")[1:]}
+    assert set(items) == {spec.exposed for spec in TABLE}
+    for spec in TABLE:
+        assert all(value in items[spec.exposed] for value in spec.values)

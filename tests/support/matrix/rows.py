@@ -46,12 +46,32 @@ class Row(NamedTuple):
     optimizer: str = "adamw"
     average: str = "none"
     policy: str = "adaptive"
-    """Not one of the pairs, which all have the default recipe. `SELECTING` has rows for other policies."""
+    """Not one of the pairs, which all have the default recipe. `SELECTING` has rows for other policies. `target`
+    stands for a variance target, and `seconds` for the recipe `recommended-4` with replay and measured costs."""
     reward: str = "binary"
-    """Nor is this. `SHAPED` has its rows."""
+    """Nor is this. `SHAPED` has its rows. `shaped` is the negative sum of two functions, `ranks` orders whole groups,
+    `model` is a reward model, and `outage` is down from before the kill until after the resume."""
     extra: str = "none"
-    """Nor this. With `budget`, a recipe is trained for some epochs and exported; with `remote`, producer and server do
-    not see the weights. `EXTRA` has its rows."""
+    """Nor this. `EXTRA` has its rows.
+
+    - `budget`: a recipe is trained to a budget, evaluated with its own sampling, and exported.
+    - `carry_over`: late groups join later batches at a lag of 3, and training goes on during evaluations.
+    - `own_method`: ReMax from a file outside the package.
+    - `remote`: weights come through the learner's server and a host's cache.
+    - `offload`: state and activations wait in main memory, with eager attention.
+    - `memory`: one rank runs out of memory once, and weights and checkpoints are written without copies.
+    - `compile`: compiled layers, and gradients that are reduced once a step.
+    - `prefix`: all prompts have a long system message, and every batch must be computed as prefix trees.
+    - `encoder`, `pgpo`: with images, a trained vision encoder, or PGPO.
+    - `top_p`: sampling is truncated by top-p, top-k and min-p together.
+    - `stop`: responses end at stop strings.
+    - `pace`: weights are published in shared memory every second batch, caches are kept, and checkpoints go by time.
+    - `keep`: the checkpoint of every batch is kept.
+    - `merge`: the prompts of `prefix`, and four optimiser steps that are merged into fewer.
+    - `subsample`: training counts as so costly that rollouts are left out, and there is no KL penalty.
+    - `auto_lr`: the learner measures its learning rate, and clips only outliers.
+    - `schedule`: a linear schedule with a warm-up, truncated responses left out of the loss, and split groups.
+    """
 
     def __str__(self) -> str:
         return "-".join(map(str, self))

@@ -1,4 +1,4 @@
-"""The tables of docs/compatibility.md."""
+"""The table of model families in docs/compatibility.md."""
 
 from __future__ import annotations
 
@@ -40,18 +40,11 @@ def with_tables(page: str, lived: dict[Row, bool]) -> str:
             *(cell(name, value) for value in columns.values()),
             tree(name),
             decoding(name),
-            "not tried: needs a GPU",
         ]
         for name, family in (FAMILIES | VISION_FAMILIES).items()
     ]
-    tables = {
-        "families": [["family", "tested with", *columns, "prefix tree", "tree decoding", "CUDA, NCCL"], *families],
-        "rows": [[*Row._fields, "lives"], *([*row, "yes" if good else "**no**"] for row, good in lived.items())],
-    }
-    for name, (head, *rows) in tables.items():
-        text = "".join(f"| {' | '.join(map(str, row))} |\n" for row in (head, ["---"] * len(head), *rows))
-        page, found = re.subn(
-            f"(?<=<!-- {name} -->\n).*?(?=<!-- end -->)", f"\n{text}\n", page, count=1, flags=re.DOTALL
-        )
-        assert found == 1
+    head = ["family", "tested with", *columns, "prefix tree", "tree decoding"]
+    text = "".join(f"| {' | '.join(row)} |\n" for row in (head, ["---"] * len(head), *families))
+    page, found = re.subn("(?<=<!-- families -->\n).*?(?=<!-- end -->)", f"\n{text}\n", page, flags=re.DOTALL)
+    assert found == 1
     return page
