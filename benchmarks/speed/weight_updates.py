@@ -39,7 +39,7 @@ def engine_process(config: Config, pipe: Connection) -> None:
     from gvm_stream.producers.main import prepare_engine
     from gvm_stream.weights.source import WeightsSource
 
-    engine, source = prepare_engine(config, "benchmark")[0](), WeightsSource(config.stream, "benchmark", Path())
+    engine, source = prepare_engine(config, "benchmark")[0](), WeightsSource(config.stream, "benchmark")
 
     async def serve() -> None:
         while published := pipe.recv():

@@ -11,10 +11,11 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from safetensors import SafetensorError, safe_open
+from safetensors import safe_open
 
 from gvm_stream.errors import WeightsError
 from gvm_stream.models.files import ADAPTER, split_revision
+from gvm_stream.weights.files import open_weights
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
@@ -32,12 +33,9 @@ class AdapterHeader(NamedTuple):
 
 def read_header(path: Path, loaded: AdapterHeader | None = None) -> AdapterHeader:
     """Raise WeightsError if the file is no adapter, or differs from the `loaded` one in more than its values."""
-    try:
-        with safe_open(path, "np") as file:
-            shapes = {name: file.get_slice(name).get_shape() for name in file.keys()}  # noqa: SIM118 (not a dict)
-            config = (file.metadata() or {}).get(CONFIG)
-    except (OSError, SafetensorError) as problem:
-        raise WeightsError(f"the weights file {path} cannot be read as safetensors: {problem}") from problem
+    with open_weights(path, "np") as file:
+        shapes = {name: file.get_slice(name).get_shape() for name in file.keys()}  # noqa: SIM118 (not a dict)
+        config = (file.metadata() or {}).get(CONFIG)
     if not config:
         raise WeightsError(f"the weights file {path} has whole weights; an adapter was expected")
     header = AdapterHeader(json.loads(config), shapes)

@@ -9,7 +9,7 @@ from pathlib import Path
 from weakref import WeakKeyDictionary
 
 import torch
-from safetensors import SafetensorError, safe_open
+from safetensors import SafetensorError
 from torch import Tensor, nn
 from transformers import PreTrainedModel
 from transformers.core_model_loading import revert_weight_conversion
@@ -18,6 +18,7 @@ from gvm_stream.errors import ModelError, WeightsError
 from gvm_stream.models.files import max_positions
 from gvm_stream.models.loading import load_base, load_skeleton, skeleton
 from gvm_stream.models.sharing import keep_attention_fused
+from gvm_stream.weights.files import open_weights
 
 FLOATING = ("F64", "F32", "F16", "BF16")
 _published: WeakKeyDictionary[PreTrainedModel, Shapes] = WeakKeyDictionary()
@@ -69,15 +70,12 @@ def copy_weights(model: PreTrainedModel, path: Path) -> None:
         _published[model] = shapes_of(skeleton(model.config))
     expected = _published[model]
     check_weights_file(expected, path)
-    try:
-        with safe_open(path, framework="pt") as file:
-            if weights.keys() == expected.shapes.keys():
-                for name in file.keys():  # noqa: SIM118 (not a dict)
-                    weights[name].copy_(file.get_tensor(name))
-                return
-            found = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118 (not a dict)
-    except (OSError, SafetensorError) as problem:
-        raise WeightsError(f"the weights file {path} cannot be read as safetensors: {problem}") from problem
+    with open_weights(path) as file:
+        if weights.keys() == expected.shapes.keys():
+            for name in file.keys():  # noqa: SIM118 (not a dict)
+                weights[name].copy_(file.get_tensor(name))
+            return
+        found = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118 (not a dict)
     converted = type(model).from_pretrained(
         None, config=model.config, state_dict=found, dtype=model.dtype, use_kernels=False
     )
@@ -120,12 +118,9 @@ def expected_shapes(path: str) -> Shapes:
 def check_weights_file(expected: Shapes, path: Path) -> None:
     """Raise `WeightsError` unless a safetensors file holds exactly the expected names (of tied weights, one name is
     enough) in the expected shapes."""
-    try:
-        with safe_open(path, framework="pt") as file:
-            parts = {name: file.get_slice(name) for name in file.keys()}  # noqa: SIM118 (not a dict)
-            found = {name: (part.get_dtype(), tuple(part.get_shape())) for name, part in parts.items()}
-    except (OSError, SafetensorError) as problem:
-        raise WeightsError(f"the weights file {path} cannot be read as safetensors: {problem}") from problem
+    with open_weights(path) as file:
+        parts = {name: file.get_slice(name) for name in file.keys()}  # noqa: SIM118 (not a dict)
+        found = {name: (part.get_dtype(), tuple(part.get_shape())) for name, part in parts.items()}
     check_tensors(expected, found, f"the weights file {path}")
 
 

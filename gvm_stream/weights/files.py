@@ -1,13 +1,15 @@
-"""Checksums and permissions of weights files, and the check of a file against its announcement."""
+"""Names, checksums and permissions of weights files, their reading, and their check against an announcement."""
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 import xxhash
+from safetensors import SafetensorError, safe_open
 
 from gvm_stream.errors import WeightsError, WeightsGone
 from gvm_stream.weights.delta import CHUNK_BYTES
@@ -64,6 +66,16 @@ def let_read(path: Path) -> None:
     """Let every user who may list the folder of `path` read the file. safetensors creates files that only their owner
     can read, but producers may run as other users."""
     path.chmod(path.parent.stat().st_mode & 0o666)
+
+
+@contextmanager
+def open_weights(path: Path, framework: str = "pt") -> Iterator[Any]:
+    """Open a safetensors file. Raise `WeightsError` if it cannot be read, at once or within the block."""
+    try:
+        with safe_open(path, framework) as file:
+            yield file
+    except (OSError, SafetensorError) as problem:
+        raise WeightsError(f"the weights file {path} cannot be read as safetensors: {problem}") from problem
 
 
 def verify_weights(info: WeightsInfo, path: Path) -> None:

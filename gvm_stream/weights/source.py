@@ -14,7 +14,7 @@ import trio
 from gvm_stream.config import Config, StreamSection
 from gvm_stream.errors import WeightsError, WeightsGone
 from gvm_stream.weights.fetch import Base, Fetch
-from gvm_stream.weights.files import published_path, stamp, verify_weights
+from gvm_stream.weights.files import stamp, verify_weights
 from gvm_stream.weights.host_cache import HostCache, run_of
 from gvm_stream.weights.merger import Merger
 from gvm_stream.weights.transfer_times import TransferTimes
@@ -24,10 +24,23 @@ log = logging.getLogger(__name__)
 
 
 class WeightsSource:
-    """A host that does not see the learner's files fetches a whole copy from the learner's weight server."""
+    """A host that does not see the learner's files fetches a copy from the learner's weight server.
 
-    def __init__(self, stream: StreamSection, name: str, folder: Path) -> None:
-        self._stream, self._name, self._folder = stream, name, folder
+    It shares the copy with the other processes of this host, and keeps it. Of the next version, the first that needs it
+    fetches the adapter, what has changed, or everything: the fastest of these that gives the checksum.
+    """
+
+    def __init__(
+        self,
+        stream: StreamSection,
+        name: str,
+        root: str = "",
+        merger: Merger | None = None,
+        count: Callable[[str, int], None] = lambda form, size: None,
+    ) -> None:
+        """`root` is `producer.weights_cache`. `count` gets the form and the bytes of every transfer."""
+        self._stream, self._name, self._root, self._merger, self._count = stream, name, root, merger, count
+        self._cache: HostCache | None = None
 
     @asynccontextmanager
     async def local(self, info: WeightsInfo) -> AsyncIterator[Path]:
@@ -48,33 +61,6 @@ class WeightsSource:
             return
         async with self._copy(info) as copy:
             yield copy
-
-    @asynccontextmanager
-    async def _copy(self, info: WeightsInfo) -> AsyncIterator[Path]:
-        copy = published_path(self._folder, info.version)
-        try:
-            await Fetch(self._stream, self._name, info, copy).run()
-            await trio.to_thread.run_sync(verify_weights, info, copy)
-            yield copy
-        finally:
-            copy.unlink(missing_ok=True)
-
-
-class CachedSource(WeightsSource):
-    """Shares the copy with the other processes of this host, and keeps it. Of the next version, the first that needs it
-    fetches the adapter, what has changed, or everything: the fastest of these that gives the checksum."""
-
-    def __init__(
-        self,
-        stream: StreamSection,
-        name: str,
-        root: str = "",
-        merger: Merger | None = None,
-        count: Callable[[str, int], None] = lambda form, size: None,
-    ) -> None:
-        """`root` is `producer.weights_cache`. `count` gets the form and the bytes of every transfer."""
-        self._stream, self._name, self._root, self._merger, self._count = stream, name, root, merger, count
-        self._cache: HostCache | None = None
 
     def close(self) -> None:
         for part in (self._merger, self._cache):
@@ -196,7 +182,7 @@ async def weights_source(
 ) -> AsyncIterator[WeightsSource | AnnouncedFile]:
     """Yield the source of weights for the producer `name`, according to `producer.weights`."""
     merger = Merger(config.model.source, config.model.dtype)
-    with closing(CachedSource(config.stream, name, config.producer.weights_cache, merger, count)) as source:
+    with closing(WeightsSource(config.stream, name, config.producer.weights_cache, merger, count)) as source:
         if config.producer.weights == "nccl":
             yield AnnouncedFile(source, self_test=config.producer.self_test)
         else:

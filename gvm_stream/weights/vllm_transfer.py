@@ -18,7 +18,6 @@ from typing import Any, TypeVar
 
 import torch
 import trio
-from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 from vllm.config import VllmConfig
 from vllm.config.weight_transfer import WeightTransferConfig
@@ -29,7 +28,8 @@ from vllm.model_executor.model_loader.reload import finalize_layerwise_reload, i
 
 from gvm_stream.config import StreamSection
 from gvm_stream.errors import WeightsError
-from gvm_stream.weights.source import CachedSource
+from gvm_stream.weights.files import open_weights
+from gvm_stream.weights.source import WeightsSource
 from gvm_stream.weights.vllm_adapter import AdapterFolder
 from gvm_stream.wire.messages import WeightsInfo
 
@@ -223,19 +223,16 @@ def _read(update: Update, reader: Callable[[Path], T]) -> T:
 
 
 @cache
-def _source(keys: str, allow_plaintext: bool, root: str) -> CachedSource:
-    source = CachedSource(StreamSection(keys=keys, allow_plaintext=allow_plaintext), "vllm-worker", root)
+def _source(keys: str, allow_plaintext: bool, root: str) -> WeightsSource:
+    source = WeightsSource(StreamSection(keys=keys, allow_plaintext=allow_plaintext), "vllm-worker", root)
     atexit.register(source.close)
     return source
 
 
 def mapped(path: Path) -> dict[str, Tensor]:
     """Return the tensors of a safetensors file, mapped into memory. The file may be deleted while they are in use."""
-    try:
-        with safe_open(path, framework="pt") as file:
-            return {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118 (not a dict)
-    except (OSError, SafetensorError) as problem:
-        raise WeightsError(f"the weights file {path} cannot be read as safetensors: {problem}") from problem
+    with open_weights(path) as file:
+        return {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118 (not a dict)
 
 
 def check_alike(old: dict[str, Tensor], new: dict[str, Tensor], where: str) -> None:

@@ -63,7 +63,7 @@ def test_memory_without_room_is_an_error_that_names_the_key(memory):
 
 
 async def test_a_local_file_is_hashed_only_if_it_has_changed(memory, monkeypatch):
-    info, weights = filled(memory, 1), source.WeightsSource(StreamSection(), "p", memory)
+    info, weights = filled(memory, 1), source.WeightsSource(StreamSection(), "p")
     with monkeypatch.context() as patched:
         patched.setattr(source, "verify_weights", lambda *_: pytest.fail("hashed"))
         async with weights.local(info) as path:

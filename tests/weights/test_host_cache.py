@@ -26,7 +26,7 @@ from gvm_stream.weights.files import checksum, published_path
 from gvm_stream.weights.host_cache import HostCache
 from gvm_stream.weights.merger import Merger, _Model
 from gvm_stream.weights.sidecar import sidecar
-from gvm_stream.weights.source import CachedSource
+from gvm_stream.weights.source import WeightsSource
 from gvm_stream.weights.transfer_times import TransferTimes
 from gvm_stream.wire.messages import WeightsInfo
 from tests.support import weight_traffic
@@ -59,7 +59,7 @@ class Host:
 
     def source(self, merger=None, **stream):
         count = lambda form, size: self.transfers.append((form, size))  # noqa: E731
-        return closing(CachedSource(StreamSection(**stream), "p", str(self.root), merger, count))
+        return closing(WeightsSource(StreamSection(**stream), "p", str(self.root), merger, count))
 
     @property
     def forms(self):

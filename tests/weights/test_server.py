@@ -5,6 +5,7 @@ from __future__ import annotations
 import signal
 import subprocess
 from collections.abc import Iterator
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import msgspec
@@ -13,6 +14,7 @@ import trio
 
 from gvm_stream.config import StreamSection
 from gvm_stream.errors import WeightsError
+from gvm_stream.weights.fetch import Fetch
 from gvm_stream.weights.files import checksum
 from gvm_stream.weights.source import WeightsSource
 from gvm_stream.wire.codec import decode_from_weight_server, encode
@@ -49,8 +51,9 @@ def names(folder: Path) -> list[str]:
 
 
 @pytest.fixture
-def source(tmp_path: Path) -> WeightsSource:
-    return WeightsSource(StreamSection(heartbeat_s=0.1, silence_s=5), "p", tmp_path)
+def source(tmp_path: Path) -> Iterator[WeightsSource]:
+    with closing(WeightsSource(StreamSection(heartbeat_s=0.1, silence_s=5), "p", str(tmp_path))) as source:
+        yield source
 
 
 def announced(folder: Path, address: str) -> WeightsInfo:
@@ -65,12 +68,13 @@ async def failure(source: WeightsSource, info: WeightsInfo) -> str:
     return str(caught.value)
 
 
-async def test_weights_are_fetched_whole_and_the_copy_lasts_as_long_as_the_block(
+async def test_weights_are_fetched_whole_and_the_copy_lasts_as_long_as_the_source(
     folder: Path, address: str, source: WeightsSource, tmp_path: Path
 ) -> None:
     async with source.local(announced(folder, address)) as copy:
-        assert copy.parent == tmp_path
+        assert copy.parent.parent == tmp_path
         assert await trio.Path(copy).read_bytes() == CONTENT
+    source.close()
     assert names(tmp_path) == []
 
 
@@ -93,6 +97,7 @@ async def test_weights_that_are_not_the_announced_ones_are_refused(
     longer = await failure(source, msgspec.structs.replace(info, size=SIZE + 1))
     assert f"end after {SIZE} bytes" in longer
     assert f"expected {SIZE + 1}" in longer
+    source.close()
     assert names(tmp_path) == []
 
 
@@ -102,15 +107,15 @@ async def test_a_version_that_is_gone_is_reported_to_be(folder: Path, address: s
 
 
 async def test_a_server_that_is_not_there_is_silent(folder: Path, tmp_path: Path) -> None:
-    source = WeightsSource(StreamSection(heartbeat_s=0.1, silence_s=0.3), "p", tmp_path)
     address = free_address()
-    sentence = await failure(source, announced(folder, address))
+    with closing(WeightsSource(StreamSection(heartbeat_s=0.1, silence_s=0.3), "p", str(tmp_path))) as source:
+        sentence = await failure(source, announced(folder, address))
     assert f"{address} has been silent for 0.3 s at byte 0 of {SIZE}" in sentence
 
 
 async def test_a_copy_that_cannot_be_written_is_a_weights_error(folder: Path, address: str, tmp_path: Path) -> None:
-    source = WeightsSource(StreamSection(), "p", tmp_path / "gone")
-    assert "No such file or directory" in await failure(source, announced(folder, address))
+    with pytest.raises(WeightsError, match="No such file or directory"):
+        await Fetch(StreamSection(), "p", announced(folder, address), tmp_path / "gone" / "copy").run()
 
 
 async def test_a_server_that_sends_invalid_data_is_a_weights_error(folder: Path, source: WeightsSource) -> None:
@@ -154,13 +159,15 @@ async def test_with_keys_weights_are_for_producers_that_have_one(folder: Path, t
     address = free_address()
 
     def source(keys: Path | str) -> WeightsSource:
-        return WeightsSource(StreamSection(heartbeat_s=0.1, silence_s=5, keys=str(keys)), "p", copies)
+        stream = StreamSection(heartbeat_s=0.1, silence_s=5, keys=str(keys))
+        return sources.enter_context(closing(WeightsSource(stream, "p", str(copies))))
 
-    with served(folder, address, str(keys)):
+    with served(folder, address, str(keys)), ExitStack() as sources:
         async with source(keys).local(announced(folder, address)) as copy:
             assert await trio.Path(copy).read_bytes() == CONTENT
+        sources.close()  # or the others would find its copy
         refused = await failure(source(strangers), announced(folder, address))
-        assert f"cannot be fetched to {copies / 'v00000003.safetensors'}: the learner at {address} does not " in refused
+        assert f"cannot be fetched to {copy.with_name('partial')}: the learner at {address} does not " in refused
         assert "cannot be fetched" in await failure(source(""), announced(folder, address))
     assert names(copies) == []
 
