@@ -3,7 +3,6 @@ send."""
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -18,8 +17,6 @@ from gvm_stream.wire.codec import decode_to_allocator, encode
 from gvm_stream.wire.image_server import ImageServer
 from gvm_stream.wire.messages import ImageRequest
 from gvm_stream.wire.zmq_trio import ZmqSocket
-
-log = logging.getLogger(__name__)
 
 BATCH = 128
 """Greatest number of messages handled in a turn. With more, a rollout costs less time, but a learner waits longer for

@@ -129,7 +129,7 @@ def status(broker: Broker, now: float) -> Status:
         run=broker.run,
         phase=phase(broker),
         step=allocator.committed_steps,
-        steps=expected_steps(broker, now) if record.steps else state.steps,  # the first estimate is a mere bound
+        steps=state.expected_steps if record.steps else state.steps,  # the first estimate is a mere bound
         version=broker.version,
         seconds=round(broker.seconds(now), 1),
         rollouts=state.rollouts_trained,
@@ -167,11 +167,6 @@ def status(broker: Broker, now: float) -> Status:
         harm=state.harm,
         lr_warning=recent[-1].stats.lr_warning if recent else "",
     )
-
-
-def expected_steps(broker: Broker, now: float) -> int:
-    """Return the number of batches of the run, which is an estimate while a budget is not used up."""
-    return broker.dispatcher.state.expected_steps
 
 
 def comparable_gain(allocator: OnlineAllocator, *, in_seconds: bool = False) -> Gain:
@@ -283,7 +278,7 @@ def export(broker: Broker, metrics: Metrics, now: float, elapsed: float) -> None
     metrics.set("gvm_producers", len(broker.peers.of("producer")))
     metrics.set("gvm_producers_missing", broker.roster.expected_producers - len(broker.peers.of("producer")))
     metrics.set("gvm_batches_settled", allocator.committed_steps)
-    metrics.set("gvm_batches_planned", expected_steps(broker, now))
+    metrics.set("gvm_batches_planned", state.expected_steps)
     metrics.set("gvm_policy_version", broker.version)
     metrics.set("gvm_spool_bytes", broker.spool_bytes)
     metrics.set("gvm_spool_waiting", broker.spool_waiting)

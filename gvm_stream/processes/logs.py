@@ -38,7 +38,7 @@ NOISY = (
     "datasets", "filelock", "fsspec", "httpcore", "httpcore2", "httpx", "httpx2", "huggingface_hub", "matplotlib",
     "transformers", "urllib3",
 )  # fmt: skip
-"""Libraries whose messages below a warning are written at level DEBUG only."""
+"""Libraries whose messages below a warning are not written."""
 
 
 class _Event(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -175,12 +175,12 @@ def show_warnings() -> None:
     logging.basicConfig(level=logging.WARNING, handlers=[handler])
 
 
-def set_up_logging(process: str, role: str, *, form: Format = "human", verbose: bool = False) -> None:
+def set_up_logging(process: str, role: str, *, form: Format = "human") -> None:
     """Log to standard error, and remove all log handlers that were set up before."""
     handler = ProcessLog(process, role, form)
-    logging.basicConfig(level=logging.DEBUG if verbose else logging.INFO, handlers=[handler], force=True)
+    logging.basicConfig(level=logging.INFO, handlers=[handler], force=True)
     for name in NOISY:
-        logging.getLogger(name).setLevel(logging.NOTSET if verbose else logging.WARNING)
+        logging.getLogger(name).setLevel(logging.WARNING)
     if reason := os.environ.pop(NOT_FORKED, ""):
         logging.getLogger(__name__).info("this process is not forked: %s", reason)
 

@@ -43,14 +43,9 @@ def total_memory() -> int:
     return min([psutil.virtual_memory().total, *(limit for limit, _ in cgroup_memory())])
 
 
-def available_memory(meminfo: Path = Path("/proc/meminfo")) -> int:
+def available_memory() -> int:
     """Return the number of bytes that are available without swapping, within the limit of the container or job."""
-    try:
-        fields = dict(line.split(":", 1) for line in meminfo.read_text().splitlines())
-        available = int(fields["MemAvailable"].split()[0]) << 10
-    except (OSError, KeyError):  # another system, or an old kernel
-        available = psutil.virtual_memory().available
-    return min([available, *(limit - used for limit, used in cgroup_memory())])
+    return min([psutil.virtual_memory().available, *(limit - used for limit, used in cgroup_memory())])
 
 
 def cgroup_memory(root: Path = Path("/")) -> Iterator[tuple[int, int]]:

@@ -141,13 +141,6 @@ def _arrives_as_text(gold: object) -> bool:
     return gold is None or (isinstance(gold, str) and gold == gold.strip())
 
 
-def call(
-    path: str, item: VerifyItem, options: Mapping[str, object] | None = None, logged: dict[object, object] | None = None
-) -> object:
-    """Return what the function returns for a response. What it passes to TRL's `log_metric` is put into `logged`."""
-    return without_loop(results(path, [item], options or {}, {} if logged is None else logged))[0]
-
-
 class FunctionForms(NamedTuple):
     asynchronous: tuple[str, ...] = ()
     take_lists: tuple[str, ...] = ()

@@ -23,10 +23,11 @@ from gvm_stream.data.rows.prompt import read_prompt
 from gvm_stream.data.sources import read_rows
 from gvm_stream.data.store import load_prompt_set
 from gvm_stream.errors import ConfigError
-from gvm_stream.verify.reward_function import call, forget_functions
+from gvm_stream.verify.reward_function import forget_functions
 from gvm_stream.verify.rules import judge
 from gvm_stream.verify.verdict import VerifyItem
 from tests.support import ROOT
+from tests.support.reward_calls import call
 from tests.support.reward_keys import reward_keys
 
 MODULE = """
@@ -109,7 +110,7 @@ print(json.dumps(saved_reward(weighted_parts(functions), Path("run/inputs/reward
 """
 JUDGE = """
 import json, sys
-from gvm_stream.verify.reward_function import call
+from tests.support.reward_calls import call
 from gvm_stream.verify.verdict import VerifyItem
 item = VerifyItem(answer="", response="abc")
 print(json.dumps({path.rpartition(":")[2]: call(path, item) for path in sys.argv[1:]}))

@@ -35,9 +35,9 @@ from gvm_stream.images.lazy import LazyImage
 from gvm_stream.images.store import ImageStore
 from gvm_stream.models.vision.processor import PromptImages, load_processor
 from gvm_stream.runner.setup.decisions import decide
-from gvm_stream.verify.reward_function import call
 from gvm_stream.verify.verdict import VerifyItem
 from tests.support.families import TOKENIZER, VISION_FAMILIES, save_family
+from tests.support.reward_calls import call
 from tests.support.rules import check_models
 from tests.support.vision import Seeing, picture, png
 

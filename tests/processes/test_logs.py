@@ -94,13 +94,10 @@ def test_an_exception_comes_with_its_traceback(form: Format, capsys: pytest.Capt
     assert len(text.splitlines()) == 1 or form == "human"
 
 
-def test_debugging_is_left_out_unless_asked_for(capsys: pytest.CaptureFixture[str]) -> None:
+def test_debugging_is_left_out(capsys: pytest.CaptureFixture[str]) -> None:
     set_up_logging("learner", "learner")
     log.debug("detail")
     assert lines(capsys) == []
-    set_up_logging("learner", "learner", verbose=True)
-    log.debug("detail")
-    assert len(lines(capsys)) == 1
 
 
 def test_repeats_are_counted_and_told_with_the_next_line(

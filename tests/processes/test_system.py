@@ -97,7 +97,7 @@ def test_functions_that_only_linux_has_may_be_missing(monkeypatch, tmp_path):
         system.sync_data(file.fileno())
         assert os.pread(file.fileno(), 9, 0) == b"text"
     assert system.cpu_count() == os.cpu_count()
-    assert memory.available_memory(tmp_path / "no meminfo") > 0
+    assert memory.available_memory() > 0
     assert machine.shared_memory(tmp_path / "no shm").result == "warn"
 
 

@@ -12,9 +12,10 @@ import pytest
 from gvm_stream.config import HttpSection, VerifierSection
 from gvm_stream.errors import ConfigError
 from gvm_stream.verify import external
-from gvm_stream.verify.reward_function import call, load_function, row_context
+from gvm_stream.verify.reward_function import load_function, row_context
 from gvm_stream.verify.rules import judge
 from gvm_stream.verify.verdict import Verdict, VerdictScored, VerdictUnscorable, VerifyItem
+from tests.support.reward_calls import call
 
 ITEM = VerifyItem(answer="4", response="f\N{LATIN SMALL LETTER O WITH DIAERESIS}ur words are here", prompt="train-1")
 

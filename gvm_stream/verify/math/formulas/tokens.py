@@ -16,11 +16,9 @@ class Token(NamedTuple):
     kind: str
     """One of `num`, `let` (a single letter), `cmd`, `text`, `op` and `end`."""
     text: str
-    spaced: bool
-    """True if there is a blank before the token."""
 
 
-END = Token("end", "", False)
+END = Token("end", "")
 
 FUNCTIONS = names(
     "sin cos tan cot sec csc sinh cosh tanh coth sech csch asin acos atan acot asec acsc arcsin arccos arctan arccot "
@@ -69,24 +67,24 @@ def tokenise(text: str) -> list[Token]:
         if kind == "space":
             spaced = True
             continue
-        tokens += _tokens_of(kind, match[kind], spaced, glued=bool(tokens) and tokens[-1].kind == "num" and not spaced)
+        tokens += _tokens_of(kind, match[kind], glued=bool(tokens) and tokens[-1].kind == "num" and not spaced)
         spaced = False
     return tokens
 
 
-def _tokens_of(kind: str, text: str, spaced: bool, *, glued: bool) -> list[Token]:
+def _tokens_of(kind: str, text: str, *, glued: bool) -> list[Token]:
     if kind == "rep":
-        return [Token("num", _repeating(text), spaced)]
+        return [Token("num", _repeating(text))]
     if kind == "derivative":  # a symbol of its own: the d of dy/dx does not cancel
-        return [Token("let", re.sub(r"\\frac|[{} /]", "", text), spaced)]
+        return [Token("let", re.sub(r"\\frac|[{} /]", "", text))]
     if kind == "text":
         return _text(text)
     if kind == "run":
-        return _letters(text, spaced, glued=glued)
+        return _letters(text, glued=glued)
     if kind == "cmd":
         name = "{" if text == "\\{" else "}" if text == "\\}" else text[1:]
-        return [Token("cmd", _NAMES.get(name, name), spaced)]
-    return [Token(kind, text, spaced)]
+        return [Token("cmd", _NAMES.get(name, name))]
+    return [Token(kind, text)]
 
 
 def _repeating(text: str) -> str:
@@ -110,10 +108,10 @@ def _text(text: str) -> list[Token]:
                 continue
             if phrase:
                 joined = " ".join(phrase)
-                tokens.append(Token("let", joined, True) if _is_letter(joined) else Token("text", joined.lower(), True))
+                tokens.append(Token("let", joined) if _is_letter(joined) else Token("text", joined.lower()))
                 phrase = []
             if word:
-                tokens.append(Token("op", _SEPARATORS.get(word.lower(), ","), True))
+                tokens.append(Token("op", _SEPARATORS.get(word.lower(), ",")))
     return tokens
 
 
@@ -121,18 +119,18 @@ def _is_letter(text: str) -> bool:
     return len(text) == 1 and text.isascii() and text.isalpha()
 
 
-def _letters(run: str, spaced: bool, *, glued: bool) -> list[Token]:
+def _letters(run: str, *, glued: bool) -> list[Token]:
     """Return the tokens of a run of letters: a mathematical name, a word, or a product of single letters."""
     if run.lower() in _SEPARATORS:
-        return [Token("op", _SEPARATORS[run.lower()], spaced)]
+        return [Token("op", _SEPARATORS[run.lower()])]
     if run in _NAMES:
-        return [Token("cmd", _NAMES[run], spaced)]
+        return [Token("cmd", _NAMES[run])]
     for prefix in _PREFIXES:
         if run.startswith(prefix) and len(run) <= len(prefix) + 1:
-            return [*_letters(prefix, spaced, glued=glued), *_letters(run[len(prefix) :], False, glued=False)]
+            return [*_letters(prefix, glued=glued), *_letters(run[len(prefix) :], glued=False)]
     if is_word(run) and not glued:
-        return [Token("text", run.lower(), spaced)]
-    return [Token("let", letter, spaced and not index) for index, letter in enumerate(run)]
+        return [Token("text", run.lower())]
+    return [Token("let", letter) for letter in run]
 
 
 def is_name(run: str) -> bool:
