@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 from collections.abc import Iterable, Iterator, Mapping
@@ -11,7 +12,8 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from gvm_stream.api.staging import STAGING
+from gvm_stream.api.keys import Translated
+from gvm_stream.api.staging import STAGING, WRITTEN
 from gvm_stream.broker.resuming import FIXED, SPOOL, changes, read_config, unfinished_notice
 from gvm_stream.config import BUDGETS, Config
 from gvm_stream.config.credentials import referenced
@@ -23,9 +25,8 @@ from gvm_stream.config.printing import toml_value
 from gvm_stream.data.rows.source import SourceRows
 from gvm_stream.data.store import load_prompt_set
 from gvm_stream.errors import ConfigError, DataError, GvmStreamError
-from gvm_stream.files import INPUTS, numbered_folders
-from gvm_stream.fingerprints.fingerprint import CODE as CODE
-from gvm_stream.fingerprints.fingerprint import Fingerprint, file_checksum
+from gvm_stream.files import INPUTS, checkpoint_folders, numbered_folders
+from gvm_stream.fingerprints.fingerprint import CODE, Fingerprint, file_checksum
 from gvm_stream.fingerprints.sources import source_fingerprint
 from gvm_stream.migrate.calls import VERSION, as_recorded
 from gvm_stream.wording import PYTHON_CALL
@@ -37,8 +38,6 @@ INCIDENTAL = (*LENGTH, "stream.", "metrics.", "run.restarts", "run.log_format", 
 OWN = ("run.recipe", *FIXED)
 """Prefixes of the keys that identify a run: a call that changes one belongs to another run."""
 SOURCE = re.compile(r"model\.path|data\.(train|heldout|\w+_sets\..+\.path)")
-WRITTEN = re.compile(rf"/{INPUTS}/(train|heldout|model)-[0-9a-f]{{16}}")
-"""Rows or a model that `train` has written. They have their checksum in their name."""
 OF_FILE = "checksum "
 """Prefix of the value of a file or folder in a `CallRecord`."""
 CODE_KEYS = ("verifier.kind", "verifier.function", "verifier.functions", "environment.tools", "environment.agent")
@@ -71,6 +70,24 @@ class Match(NamedTuple):
     """Descriptions of the changes with which the run cannot be resumed."""
 
 
+def own_run(given: Translated, wanted: Path) -> tuple[CallRecord, Match | None]:
+    """Return the record of a call, and the run that it resumes. If an earlier release has begun that run and translated
+    the call otherwise, `given` gets the keys of then."""
+    call = call_of(given.keys, given.code, wanted, given.own)
+    if not given.resume:
+        given.notes += _unfinished_run(call, given.keys, wanted).splitlines()
+        return call, None
+    match = _find_run(call, given.keys, wanted, given.checkpoint)
+    if match and (before := match.before) and before.version < VERSION:
+        now, given.keys = given.keys, as_recorded(given.keys, before.keys, given.own)
+        if kept := ", ".join(key for key in now | given.keys if now.get(key) != given.keys.get(key)):
+            given.notes.append(f"An earlier release has begun this run, which therefore keeps its own {kept}.")
+        call = msgspec.structs.replace(
+            call, keys=as_recorded(call.keys, before.keys, given.own), version=before.version
+        )
+    return call, match
+
+
 def call_of(keys: Mapping[str, object], code: str, wanted: Path, own: Iterable[str] = ()) -> CallRecord:
     found = dict(_leaves(_moved(referenced(keys), f"{INPUTS}/")))
     for key, value in found.items():
@@ -94,14 +111,7 @@ def in_folder(keys: Mapping[str, object], folder: Path) -> dict[str, object]:
     return moved | {"run.dir": str(folder)}
 
 
-def kept_evaluation(stored: Mapping[str, object], before: Mapping[str, object]) -> dict[str, object]:
-    """Return the `stored` keys of evaluations that a resumed run keeps unless its call gives them: those that the call
-    `before` has left open, and always the prompts, since other prompts would supersede all scores so far."""
-    chosen = [key for key in ("eval.samples", "eval.every_steps") if key not in before]
-    return {key: stored[key] for key in ("eval.prompts", "eval.fit_to_time", *chosen)}
-
-
-def find_run(call: CallRecord, keys: Mapping[str, object], wanted: Path, checkpoint: str = "") -> Match | None:
+def _find_run(call: CallRecord, keys: Mapping[str, object], wanted: Path, checkpoint: str = "") -> Match | None:
     """Return the run in `wanted`, or in a numbered folder beside it, that `call` has made; None if there is no run. If
     the call has changed, return the only run that is nearest to it. Raise GvmStreamError if there is no such run.
     A path in `checkpoint` chooses among the runs."""
@@ -128,7 +138,7 @@ def find_run(call: CallRecord, keys: Mapping[str, object], wanted: Path, checkpo
     return nearest_runs[-1]
 
 
-def unfinished_run(call: CallRecord, keys: Mapping[str, object], wanted: Path) -> str:
+def _unfinished_run(call: CallRecord, keys: Mapping[str, object], wanted: Path) -> str:
     """Return a notice about the newest unfinished run that `call` could resume, or an empty string."""
     for folder in reversed(numbered_folders(wanted)):
         with suppress(GvmStreamError, OSError):  # it does not keep a new run from starting
@@ -140,6 +150,24 @@ def unfinished_run(call: CallRecord, keys: Mapping[str, object], wanted: Path) -
             ):
                 return notice
     return ""
+
+
+def require_result(match: Match, done: str) -> None:
+    """Raise ConfigError unless the result of a run that has nothing left to do is that of this call."""
+    if match.changed:
+        raise ConfigError(
+            f"{done}, but this call changes {' and '.join(match.changed)}; expected a larger budget to continue with "
+            "that, or resume=False for a new run"
+        )
+    report = match.folder / "report.json"
+    if not report.is_file() or json.loads(report.read_bytes())["outcome"] != "finished":
+        raise ConfigError(f"{done}, but it has not finished; expected a budget that it has not used up")
+    steps, saved = json.loads(report.read_bytes())["steps"], checkpoint_folders(match.folder / "checkpoints")
+    if not saved or saved[-1][0] < steps:
+        raise ConfigError(
+            f"{done}, but its last checkpoint, step-{steps:06d}, is gone; expected that checkpoint back in "
+            f"{match.folder / 'checkpoints'}, or resume=False for a new run"
+        )
 
 
 def _require_files(call: CallRecord, run: Match) -> None:
@@ -173,9 +201,9 @@ def _match(call: CallRecord, keys: Mapping[str, object], folder: Path, wanted: P
     changed = [key for key in changed if not key.startswith(INCIDENTAL)]
     foreign = [key for key in changed if key.startswith(OWN) and (key in new or _is_named(key) or not before)]
     words = [_in_words(key, old, new) for key in foreign] if (folder / SPOOL).exists() else []
-    return Match(
-        folder, before, changed + [CODE] * bool(before and _has_other_code(call, before)), [*dict.fromkeys(words)]
-    )
+    if before and _has_other_code(call, before):
+        changed.append(CODE)
+    return Match(folder, before, changed, [*dict.fromkeys(words)])
 
 
 def _changed_settings(keys: Mapping[str, object], folder: Path, config: Config) -> list[str]:
@@ -185,11 +213,11 @@ def _changed_settings(keys: Mapping[str, object], folder: Path, config: Config) 
     if ("verifier.functions" if config.verifier.function else "verifier.function") in keys:
         return ["verifier.function"]
     changed = [*changes(load_config(folder), load_config(folder, Overrides(in_folder(keys, folder), PYTHON_CALL)))]
-    return changed + ["data.train"] * _has_other_rows(config, folder)
+    return [*changed, "data.train"] if _has_other_rows(config, folder) else changed
 
 
 def _is_named(key: str) -> bool:
-    """Return whether a key is one that nothing would decide alike if a call left it out."""
+    """Return whether a key comes from the call alone, so that a call without it belongs to another run."""
     named = ("run.recipe", "verifier.function", "learner.lora_rank", "environment.tools", "model.quantization")
     return bool(SOURCE.fullmatch(key)) or key.startswith((*named, "environment.agent"))
 

@@ -8,18 +8,18 @@ import os
 from collections.abc import Iterator, Mapping
 from enum import Enum
 from importlib.util import find_spec
-from typing import Any, get_args, get_type_hints
+from typing import Any, NamedTuple, get_args, get_type_hints
 
 import msgspec
 
-from gvm_stream.api.findings import Findings, shown
-from gvm_stream.api.generation_kwargs import stop_keys
-from gvm_stream.api.group_size import planned_group
+from gvm_stream.api.arguments import Findings, shown
 from gvm_stream.config import BUDGETS, AllocationSection, LearnerSection, SamplingSection, TrackerName
-from gvm_stream.config.allocation import GROUP
-from gvm_stream.config.recipes import RECIPES
+from gvm_stream.config.allocation import GROUP, TARGET
+from gvm_stream.config.dotted_keys import dotted, nested
+from gvm_stream.config.recipes import RECIPES, recipe_keys
 from gvm_stream.config.trl_fields import AFFECT_RESULT, IGNORED, RENAMED, TRL_NAMES, UNSUPPORTED, GrpoArguments
 from gvm_stream.models.dtypes import runs_in_float16
+from gvm_stream.models.files import max_positions, text_settings
 from gvm_stream.wording import Detail
 
 SHARED = frozenset(
@@ -49,9 +49,11 @@ STD_EPSILON = 1e-4
 """Epsilon that TRL adds to the standard deviation of a group's rewards."""
 PLAIN_ADAMW = ("adamw", "adamw_torch", "adamw_torch_fused", "adamw_hf", "adamw_apex_fused")
 ADAMW_8BIT = ("adamw_8bit", "adamw_bnb_8bit", "paged_adamw_8bit", "adamw_torch_8bit")
+STOPS, INCLUDE = ("stop", "stop_strings"), "include_stop_str_in_output"
+"""Entries of `generation_kwargs`, by the names of transformers and of vLLM."""
 
 
-def fields_of(config: object, findings: Findings) -> dict[str, object]:
+def _fields_of(config: object, findings: Findings) -> dict[str, object]:
     """Return the fields of a `GRPOConfig` that the user has set, as far as that can be told."""
     if isinstance(config, Mapping):
         return dict(config)
@@ -87,21 +89,18 @@ def _declared_by(package: str, config: object) -> set[str]:
 
 
 class GrpoTranslation:
-    """The keys for the fields that are `given`.
-
-    If the call is `complete`, TRL's defaults stand for the other fields, except where a recipe has its own method.
-    `own` are the keys that the call has besides. They win.
-    """
+    """The keys for a call's `args`, and for the `keywords` that are fields of `GRPOConfig`. The `own` keys of the call
+    win over them."""
 
     def __init__(
-        self,
-        given: Mapping[str, object],
-        own: Mapping[str, object],
-        findings: Findings,
-        *,
-        complete: bool,
+        self, args: object, keywords: Mapping[str, object], own: Mapping[str, object], findings: Findings
     ) -> None:
-        self._findings, self._own, self._complete = findings, own, complete
+        if own.get(TARGET):  # a target replaces TRL's method
+            own = {"run.recipe": "recommended", **own}
+        self._findings, self._own = findings, own
+        self.with_defaults = args is not None or (bool(keywords.keys() - SHARED) and "run.recipe" not in own)
+        """Whether TRL's defaults stand for the fields that are not given, except where a recipe has its own method."""
+        given = {**_stated_group(args, own), **({} if args is None else _fields_of(args, findings)), **keywords}
         self._given = dict(self._usable({RENAMED.get(name, name): value for name, value in given.items()}))
         self.arguments = GrpoArguments(**self._given)
         logging_steps = given.get("logging_steps")
@@ -118,19 +117,14 @@ class GrpoTranslation:
         self._epoch: int | None = None
         """Number of optimiser steps in an epoch, if it is known."""
 
-    @property
-    def quantization(self) -> object:
-        """The `quantization_config` of the trainer or of `model_init_kwargs`."""
-        return self.arguments.quantization_config or (self.arguments.model_init_kwargs or {}).get("quantization_config")
-
-    def keys(self, source: str, rows: int | None, context: int | None) -> dict[str, object]:
-        """Return the config keys, given the model, the number of data rows and the context window (None if unknown)."""
+    def keys(self, source: str, rows: int | None) -> dict[str, object]:
+        """Return the keys, given the model and the number of training rows (None if unknown)."""
         self._batches(rows)
         self._length()
         self._schedule()
         self._optimiser()
         self._objective()
-        self._sampling(context)
+        self._sampling(max_positions(text_settings(source)) if self.with_defaults else None)
         self._machine(source)
         self._intervals()
         self._trackers()
@@ -165,12 +159,12 @@ class GrpoTranslation:
         return not self._given.keys().isdisjoint(fields)
 
     def _counts(self, *fields: str) -> bool:
-        return self._complete or self._any(*fields)
+        return self.with_defaults or self._any(*fields)
 
     def _put(self, key: str, value: object, *fields: str, of_method: bool = False) -> None:
         """Set a key that follows from `fields`."""
         given = self._any(*fields)
-        if not given and (not self._complete or (of_method and self._recipe)):
+        if not given and (not self.with_defaults or (of_method and self._recipe)):
             return
         if key not in self._own:
             self._keys[key] = value
@@ -183,7 +177,7 @@ class GrpoTranslation:
         self._put(GROUP, a.num_generations, "num_generations", of_method=True)
         if not self._counts(*BATCH):
             return
-        planned = planned_group(self._keys | dict(self._own))
+        planned = _planned_group(self._keys | dict(self._own))
         group, varying = planned.mean, planned.varying
         step = a.per_device_train_batch_size * a.gradient_accumulation_steps
         sampled = a.per_device_train_batch_size * (a.steps_per_generation or a.gradient_accumulation_steps)
@@ -221,12 +215,12 @@ class GrpoTranslation:
 
     def _length(self) -> None:
         a = self.arguments
-        budgeted = any(self._own.get(f"run.{key}") for key in ("steps", *BUDGETS))
+        budgeted = has_budget(self._own)
         if a.max_steps > 0:
             self._total = a.max_steps
         elif self._any("max_steps") and a.max_steps != -1:
             self._findings.refuse(f"max_steps = {a.max_steps} in the call: expected 1 or more, or -1")
-        elif self._any("num_train_epochs") or (self._complete and not budgeted):
+        elif self._any("num_train_epochs") or (self.with_defaults and not budgeted):
             if self._epoch:
                 self._total = math.ceil(a.num_train_epochs * self._epoch)
             else:
@@ -250,7 +244,7 @@ class GrpoTranslation:
         self._put("learner.schedule", schedule, "lr_scheduler_type")
         self._lowest_rate()
         warmup = a.warmup_steps or a.warmup_ratio or 0
-        if warmup and a.lr_scheduler_type == "constant" and self._complete:
+        if warmup and a.lr_scheduler_type == "constant" and self.with_defaults:
             self._findings.ignore("warmup_steps", 'as in TRL, only "constant_with_warmup" is constant and has one')
         elif warmup:
             self._put("learner.warmup_steps", self._steps(warmup) or warmup, "warmup_steps", "warmup_ratio")
@@ -450,3 +444,66 @@ class GrpoTranslation:
 def _expected(kind: object, error: msgspec.ValidationError) -> str:
     choices = [one for part in (kind, *get_args(kind)) for one in get_args(part) if isinstance(one, str)]
     return f"expected {' or '.join(map(shown, choices))}" if choices else str(error)[0].lower() + str(error)[1:]
+
+
+def has_budget(keys: Mapping[str, object]) -> bool:
+    """Return whether one of the keys says when the run ends."""
+    return any(keys.get(f"run.{key}") for key in ("steps", *BUDGETS))
+
+
+def stop_keys(kwargs: Mapping[str, object], findings: Findings) -> dict[str, object]:
+    """Return the keys for the stop strings, and refuse all other entries. Rewards see the stop string by default, since
+    TRL decodes the sampled tokens for them."""
+    given = {name: value for name, value in kwargs.items() if value is not None}
+    # transformers needs a tokenizer beside stop_strings.
+    if others := {name: value for name, value in given.items() if name not in (*STOPS, INCLUDE, "tokenizer")}:
+        findings.refuse(
+            f"generation_kwargs = {shown(others)} is not supported: expected only {', '.join(STOPS)} or {INCLUDE}; "
+            "temperature, top_p, top_k, min_p and max_completion_length are fields of their own"
+        )
+    values = [given.get(name, ()) for name in STOPS]
+    stops = [stop for value in values for stop in (value if isinstance(value, list | tuple) else [value])]
+    keys: dict[str, object] = {"sampling.stop": stops} if stops else {}
+    return keys | ({"sampling.include_stop": given.get(INCLUDE, True)} if stops or INCLUDE in given else {})
+
+
+class GroupOfCall(NamedTuple):
+    """The groups into which TRL's batch of completions is divided."""
+
+    mean: float
+    """Expected number of rollouts of a prompt; 0 if a key is invalid."""
+    varying: bool
+    """Whether a variance target decides the sizes."""
+    of_recipe: float | None = None
+    """The recipe's own group size, if the call replaces it."""
+
+    def describe(self, prompts: int) -> str:
+        about = "about " if self.varying else ""
+        text = f"Batches plan for {about}{prompts * self.mean:.0f} completions, in groups of {about}{self.mean:.3g}."
+        if self.of_recipe:
+            text += f" rollouts_per_prompt={self.of_recipe:g} gives the recipe's own groups."
+        return text
+
+
+def _stated_group(args: object, own: Mapping[str, object]) -> dict[str, object]:
+    """Return `num_generations` of a `GRPOConfig`, unless `own` keys overrule it. The object cannot tell a given 8 from
+    its default, so its value always counts as given."""
+    size, most = getattr(args, "num_generations", None), own.get("allocation.max_rollouts")
+    if not isinstance(size, int) or GROUP in own or (isinstance(most, int) and most < size):
+        return {}
+    return {"num_generations": size}
+
+
+def _planned_group(given: Mapping[str, Any]) -> GroupOfCall:
+    """Return the groups of a run with these keys, whose values need not be valid."""
+    recipe = recipe_keys(dotted(nested(given)))
+    keys = {**recipe, **given}
+    names = ("rollouts_per_prompt", "min_rollouts", "variance_target")
+    sizes = {name: keys[key] for name in names if (key := f"allocation.{name}") in keys}
+    try:
+        allocation = msgspec.convert(msgspec.to_builtins(sizes, enc_hook=float), AllocationSection)
+    except (TypeError, ValueError):
+        return GroupOfCall(0, False)
+    size = allocation.rollouts_per_prompt
+    of_recipe = None if recipe.get(GROUP) == size else recipe.get(GROUP)
+    return GroupOfCall(allocation.usual_group, bool(allocation.variance_target), of_recipe)

@@ -18,7 +18,7 @@ import xxhash
 from transformers import BitsAndBytesConfig, GenerationConfig, PreTrainedModel
 from transformers.utils.logging import disable_progress_bar, enable_progress_bar, is_progress_bar_enabled
 
-from gvm_stream.api.findings import Findings
+from gvm_stream.api.arguments import Findings
 from gvm_stream.api.object_state import has_own_code, lost_in_copy, model_settings, settings_checksum, tokenizer_rules
 from gvm_stream.api.trl_notes import NOTES
 from gvm_stream.errors import ConfigError, ModelError

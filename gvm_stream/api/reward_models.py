@@ -12,7 +12,7 @@ from typing import Any
 
 import xxhash
 
-from gvm_stream.api.findings import Findings
+from gvm_stream.api.arguments import Findings
 from gvm_stream.config.verifier import VERIFIER_KINDS
 from gvm_stream.errors import ConfigError
 

@@ -8,14 +8,7 @@ from contextlib import suppress
 
 import msgspec
 
-from gvm_stream.api.calls import (
-    CODE,
-    INCIDENTAL,
-    LENGTH,
-    OF_FILE,
-    Match,
-    kept_evaluation,
-)
+from gvm_stream.api.calls import INCIDENTAL, LENGTH, OF_FILE, Match
 from gvm_stream.api.staging import InputFiles
 from gvm_stream.broker.resuming import FIXED, SPOOL
 from gvm_stream.config import Config
@@ -26,6 +19,7 @@ from gvm_stream.config.overrides import Overrides
 from gvm_stream.config.recipes import RECIPES
 from gvm_stream.config.resolve import METHOD, merge_stored, with_options
 from gvm_stream.errors import ConfigError, GvmStreamError, StreamError
+from gvm_stream.fingerprints.fingerprint import CODE
 from gvm_stream.learner.retention import LIMIT, MIN_KEPT
 from gvm_stream.processes.program import importing
 from gvm_stream.runner.run import check_address
@@ -33,13 +27,26 @@ from gvm_stream.runner.setup.decisions import decide
 from gvm_stream.runner.setup.draft import Draft
 from gvm_stream.wording import PYTHON_CALL
 
+DECISIONS = "run.toml"
+"""The file among the inputs of a run that has each decided key with its reason, as `gvm-stream init` writes it."""
+
 
 def new_config(keys: Mapping[str, object], inputs: InputFiles, notes: list[str]) -> Config:
-    """Decide what the call leaves open, write the result with its reasons to run.toml, and add to `notes`."""
-    file, draft = inputs.folder / "run.toml", _draft(keys, inputs)
+    """Decide what the call leaves open, and add to `notes`."""
+    return _recorded(_draft(keys, inputs), inputs, notes).final_config()
+
+
+def _draft(keys: Mapping[str, object], inputs: InputFiles) -> Draft:
+    others = dict(keys)
+    model, data = str(others.pop("model.path")), str(others.pop("data.train"))
+    with importing():
+        return decide(model, data, Overrides(others, PYTHON_CALL), out=inputs.folder / DECISIONS)
+
+
+def _recorded(draft: Draft, inputs: InputFiles, notes: list[str]) -> Draft:
     notes += draft.notes
-    inputs.write(file.name, draft.text().encode())
-    return load_config(file)
+    inputs.write(DECISIONS, draft.text().encode())
+    return draft
 
 
 def resumed_config(keys: Mapping[str, object], match: Match, inputs: InputFiles, notes: list[str]) -> Config:
@@ -50,30 +57,27 @@ def resumed_config(keys: Mapping[str, object], match: Match, inputs: InputFiles,
         return new_config(keys, inputs, notes)
     # A data file may have moved. Its content is the same, and the run has its prompts.
     files = {key: stored[key] for key in ("data.train", "data.heldout") if before.get(key, "").startswith(OF_FILE)}
-    if match.before and {*match.changed} - {CODE}:
-        named = tuple(key for key in stored if any(f"{one}.".startswith(f"{key}.") for one in (*before, *keys)))
-        decided = {key: value for key, value in stored.items() if key.startswith(FIXED) and key not in named}
-        kept = {key: stored[key] for key in ("learner.lora_rank", "data.images")}  # whatever would fit here
-        name = str(stored["run.recipe"])
-        recipe = {"run.recipe": name if name in RECIPES else ""}
-        new_config({**kept, **kept_evaluation(stored, before), **keys, **recipe}, inputs, notes)
-        config = load_config(inputs.folder / "run.toml", Overrides(decided | files, PYTHON_CALL))
-        config = _keeping_method(stored, config, keys, kept | _last_keys(keys, before, match.changed) | recipe, inputs)
-        return _with_recipe(config, name)
-    usual = {**defaults(), **implied_keys(keys)}
-    reset = {key: usual[key] for key in (*LENGTH, *before) if key.startswith(INCIDENTAL) and key in usual}
-    return load_config(folder, Overrides({**reset, **keys, **files}, PYTHON_CALL))
+    if not match.before or not {*match.changed} - {CODE}:  # nothing has to be decided again
+        usual = {**defaults(), **implied_keys(keys)}
+        reset = {key: usual[key] for key in (*LENGTH, *before) if key.startswith(INCIDENTAL) and key in usual}
+        return load_config(folder, Overrides({**reset, **keys, **files}, PYTHON_CALL))
 
-
-def _with_recipe(config: Config, name: str) -> Config:
+    name = str(stored["run.recipe"])
+    recipe = {"run.recipe": name if name in RECIPES else ""}
+    kept = {key: stored[key] for key in ("learner.lora_rank", "data.images")}  # whatever would fit here
+    draft = _recorded(_draft({**kept, **_kept_evaluation(stored, before), **keys, **recipe}, inputs), inputs, notes)
+    named = {key for key in stored if any(f"{one}.".startswith(f"{key}.") for one in (*before, *keys))}
+    fixed = {key: value for key, value in stored.items() if key.startswith(FIXED) and key not in named}
+    config = draft.final_config(Overrides(fixed | files, PYTHON_CALL))
+    config = _keeping_method(stored, config, keys, kept | _last_keys(keys, before, match.changed) | recipe, inputs)
     return msgspec.structs.replace(config, run=msgspec.structs.replace(config.run, recipe=name))
 
 
-def _draft(keys: Mapping[str, object], inputs: InputFiles) -> Draft:
-    others = dict(keys)
-    model, data = str(others.pop("model.path")), str(others.pop("data.train"))
-    with importing():
-        return decide(model, data, Overrides(others, PYTHON_CALL), out=inputs.folder / "run.toml")
+def _kept_evaluation(stored: Mapping[str, object], before: Mapping[str, object]) -> dict[str, object]:
+    """Return the `stored` keys of evaluations that a resumed run keeps unless its call gives them: those that the call
+    `before` has left open, and always the prompts, since other prompts would supersede all scores so far."""
+    chosen = [key for key in ("eval.samples", "eval.every_steps") if key not in before]
+    return {key: stored[key] for key in ("eval.prompts", "eval.fit_to_time", *chosen)}
 
 
 def _last_keys(keys: Mapping[str, object], before: Mapping[str, object], changed: list[str]) -> dict[str, object]:
@@ -115,7 +119,7 @@ def call_origins(config: Config, keys: Mapping[str, object], of_trl: Collection[
     """Return where the keys of a call's configuration come from. `of_trl` are those that TRL's arguments have set."""
     values, origins = with_options(values_of(config)), Origins()
     with suppress(ConfigError):  # a command has begun the run, or an earlier release
-        decided = resolve_config(inputs.folder / "run.toml")
+        decided = resolve_config(inputs.folder / DECISIONS)
         same = [key for key, value in with_options(values_of(decided.config)).items() if values.get(key) == value]
         found = {key: decided.origins.get(key, KeyOrigin.DEFAULT) for key in same}
         origins = {key: KeyOrigin.INIT if origin is KeyOrigin.FILE else origin for key, origin in found.items()}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import tempfile
 from collections.abc import Iterator
@@ -15,6 +16,8 @@ from gvm_stream.images.store import IMAGES
 
 STAGING = ".gvm-stream-"
 """Name prefix of staging folders."""
+WRITTEN = re.compile(rf"/{INPUTS}/(train|heldout|model)-[0-9a-f]{{16}}")
+"""Rows or a model that `train` has written. They have their checksum in their name."""
 
 
 @contextmanager

@@ -13,20 +13,11 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from gvm_stream.api.arguments import HELD_OUT as HELD_OUT
-from gvm_stream.api.arguments import Arguments, Translated, translate
-from gvm_stream.api.calls import (
-    CALL,
-    CODE,
-    CallRecord,
-    Match,
-    call_of,
-    find_run,
-    in_folder,
-    unfinished_run,
-)
-from gvm_stream.api.findings import print_notes
-from gvm_stream.api.inputs import Data, Reward
+from gvm_stream.api.arguments import Arguments, print_notes
+from gvm_stream.api.calls import CALL, CallRecord, Match, in_folder, own_run, require_result
+from gvm_stream.api.data_keys import Data
+from gvm_stream.api.keys import Translated, translate
+from gvm_stream.api.reward_keys import Reward
 from gvm_stream.api.script_check import script_check
 from gvm_stream.api.settings import call_origins, new_config, on_free_port, resumed_config
 from gvm_stream.api.staging import InputFiles, staging_folder
@@ -40,9 +31,9 @@ from gvm_stream.display.progress import ExtraOutput
 from gvm_stream.display.report.sharpening import deciding_changes
 from gvm_stream.errors import ConfigError, DataError, GvmStreamError
 from gvm_stream.files import checkpoint_folders
+from gvm_stream.fingerprints.fingerprint import CODE
 from gvm_stream.fingerprints.run import FINGERPRINTS
 from gvm_stream.heldout_scores import heldout_changes, measure_of, only_sampled_rose
-from gvm_stream.migrate.calls import VERSION, as_recorded
 from gvm_stream.processes.attempts import note_releases
 from gvm_stream.runner.fork_server import server_for
 from gvm_stream.runner.gpus.placement import openmp_for
@@ -229,7 +220,8 @@ def train(
             `gvm_stream.errors`.
         KeyboardInterrupt: The run was interrupted, and has saved a checkpoint. `resume=True` continues it.
     """
-    _check_output_dir(output_dir)
+    if not isinstance(output_dir, str | PathLike):
+        raise ConfigError(f"output_dir = {output_dir!r}: expected the path of a folder")
     asked = None if output_dir is OUTPUT_DIR else output_dir
     keys |= {} if agent is None else {"agent": agent}
     arguments = Arguments(model, data, reward, eval_data, recipe, asked, resume, config, args, peft_config, keys)
@@ -242,7 +234,7 @@ def train(
         with staging_folder(Path(output_dir).absolute()) as staging:
             given = translate(arguments, staging)
             wanted = Path(given.output_dir or OUTPUT_DIR).absolute()
-            call, match = _own_run(given, wanted)
+            call, match = own_run(given, wanted)
             for argument, path in given.named.items():
                 require_continuation(argument, path, match.folder if match else None)
             folder = match.folder if match else free_folder(wanted)
@@ -263,28 +255,6 @@ def train(
     return result
 
 
-def _own_run(given: Translated, wanted: Path) -> tuple[CallRecord, Match | None]:
-    """Return the record of a call, and the run that it resumes. That run's translation of the call wins in `given`."""
-    call = call_of(given.keys, given.code, wanted, given.own)
-    if not given.resume:
-        given.notes += unfinished_run(call, given.keys, wanted).splitlines()
-        return call, None
-    match = find_run(call, given.keys, wanted, given.checkpoint)
-    if match and (before := match.before) and before.version < VERSION:
-        now, given.keys = given.keys, as_recorded(given.keys, before.keys, given.own)
-        if kept := ", ".join(key for key in now | given.keys if now.get(key) != given.keys.get(key)):
-            given.notes.append(f"An earlier release has begun this run, which therefore keeps its own {kept}.")
-        call = msgspec.structs.replace(
-            call, keys=as_recorded(call.keys, before.keys, given.own), version=before.version
-        )
-    return call, match
-
-
-def _check_output_dir(output_dir: object) -> None:
-    if not isinstance(output_dir, str | PathLike):
-        raise ConfigError(f"output_dir = {output_dir!r}: expected the path of a folder")
-
-
 def _run(given: Translated, call: CallRecord, match: Match | None, inputs: InputFiles, extra: ExtraOutput) -> bool:
     """Run to the end, and return True if the run was interrupted. The `inputs` stay only if it has started."""
     folder, kept = inputs.folder.parent, False
@@ -296,7 +266,7 @@ def _run(given: Translated, call: CallRecord, match: Match | None, inputs: Input
         if match and (folder / FINGERPRINTS).exists():  # the run knows its reward: a command may have resumed it since
             match = match._replace(changed=[key for key in match.changed if key != CODE])
         if match and (done := already_done(settings, folder)):
-            _require_result(match, done.partition("\n")[0])
+            require_result(match, done.partition("\n")[0])
             sys.stdout.write(f"{done}\n")
             return False
         if given.trl:
@@ -366,24 +336,6 @@ def _result(folder: Path) -> TrainResult:
         bool(changes) and only_sampled_rose(deciding_changes(report, measure_of(report)), measure_of(report)),
         report.get("harm", ""),
     )
-
-
-def _require_result(match: Match, done: str) -> None:
-    """Raise ConfigError unless the result of a run that has nothing left to do is that of this call."""
-    if match.changed:
-        raise ConfigError(
-            f"{done}, but this call changes {' and '.join(match.changed)}; expected a larger budget to continue with "
-            "that, or resume=False for a new run"
-        )
-    report = match.folder / "report.json"
-    if not report.is_file() or json.loads(report.read_bytes())["outcome"] != "finished":
-        raise ConfigError(f"{done}, but it has not finished; expected a budget that it has not used up")
-    steps, saved = json.loads(report.read_bytes())["steps"], checkpoint_folders(match.folder / "checkpoints")
-    if not saved or saved[-1][0] < steps:
-        raise ConfigError(
-            f"{done}, but its last checkpoint, step-{steps:06d}, is gone; expected that checkpoint back in "
-            f"{match.folder / 'checkpoints'}, or resume=False for a new run"
-        )
 
 
 @contextmanager

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from gvm_stream.api.calls import WRITTEN
+from gvm_stream.api.staging import WRITTEN
 from gvm_stream.config import Config
 from gvm_stream.config.trl_fields import GrpoArguments
 from gvm_stream.config.verifier import used_kinds

@@ -131,7 +131,7 @@ def validation_message(
     elif own := re.search(r"regex '\^\((.*)\|\.\+:\.\+\)\$'", text):
         names = [*map(toml_value, own[1].split("|")), "a class as module:Class"]
     elif (words := _words_beside_numbers(hint)) and type(value) not in (int, float):
-        names = ["a number" + " without quotes" * isinstance(value, str), *words]
+        names = ["a number without quotes" if isinstance(value, str) else "a number", *words]
     expected = f"expected {' or '.join(names)}" if names else text[0].lower() + text[1:]
     return f"{key} = {toml_value(value, short=True)} {place(key)}: {expected}"
 

@@ -84,7 +84,12 @@ def resolve_config(path: str | os.PathLike[str], overrides: AnyOverrides = ()) -
         if os.access(path, os.X_OK) and not os.path.exists(path / "config.json"):
             raise ConfigError(f"{path} is a folder without config.json; expected a TOML file or the directory of a run")
         return resolve_config(path / "config.json", Overrides({"run.dir": str(path), **given.values}, given.wording))
-    raw, typed = _read(path), dotted(given.apply({}))
+    return resolve_tables(_read(path), path, given)
+
+
+def resolve_tables(raw: dict[str, Any], path: Path, given: Overrides) -> Resolved:
+    """Return `resolve_config` for a file at `path` with the content `raw`. The file need not exist."""
+    typed = dotted(given.apply({}))
     raw = with_own_inputs(raw, path.parent) if path.suffix == ".json" else raw
     if of_run := path.suffix == ".json" and is_of_run(raw):
         values = with_options(dotted(migrated(raw, path)))

@@ -65,7 +65,7 @@ def departure(values: Mapping[str, Any]) -> str:
         return ", ".join(f"{key} = {json.dumps(values[key])}" for key in keys)
 
     others = listed([key for key in chosen if values.get(key, KEYS[key]) != KEYS[key] and key not in causes])
-    cause = f", which does not work with {listed(causes)}" * bool(causes)
+    cause = f", which does not work with {listed(causes)}" if causes else ""
     return f"{others} in place of the adaptive rule{cause}"
 
 

@@ -17,7 +17,7 @@ import pandas as pd
 import pytest
 from transformers import AutoTokenizer
 
-from gvm_stream.api.inputs import data_source
+from gvm_stream.api.data_keys import data_source
 from gvm_stream.config import DataSection, VerifierSection
 from gvm_stream.data.rows.prompt import read_prompt
 from gvm_stream.data.sources import read_rows
@@ -47,7 +47,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 import rewards
 from peft import from_module as shadowing
-from gvm_stream.api.inputs import saved_reward, weighted_parts
+from gvm_stream.api.reward_keys import saved_reward
+from gvm_stream.api.reward_keys import weighted_parts
 
 rewards.BONUS, rewards.Scale.factor, rewards.OPTIONS.extra = 2, 3, 1
 rewards.from_module("")
@@ -220,7 +221,7 @@ def for_texts(response, answer):
 
 
 def verdict_of(function, rows, folder):
-    path = data_source(rows, "data", folder / "train", resume=False)
+    path = data_source(rows, "data", folder / "train")
     data = DataSection(train=path, source=Path(path).suffix[1:])
     verifier = VerifierSection(kind="python", function=f"{__name__}:{function.__name__}")
     prompt = read_prompt(data, verifier, None, "train", next(read_rows(data, "train")))

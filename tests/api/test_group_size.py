@@ -4,11 +4,11 @@ import msgspec
 import pytest
 import trl
 
-from gvm_stream.api.arguments import Arguments, translate
-from gvm_stream.api.calls import CALL, call_of
+from gvm_stream.api.arguments import Arguments
+from gvm_stream.api.calls import CALL, call_of, own_run
+from gvm_stream.api.keys import translate
 from gvm_stream.api.settings import new_config
 from gvm_stream.api.staging import InputFiles
-from gvm_stream.api.train import _own_run
 from gvm_stream.broker.resuming import SPOOL
 from gvm_stream.config import step_budget
 from gvm_stream.config.dotted_keys import nested
@@ -78,6 +78,6 @@ def test_a_run_of_an_earlier_release_keeps_its_sizes(tmp_path, prompts, max_skip
     (run / "config.json").write_bytes(msgspec.json.encode(parse_config(nested(stored), "the call")))
     (run / SPOOL).parent.mkdir()
     (run / SPOOL).touch()
-    call, match = _own_run(given, run)
+    call, match = own_run(given, run)
     assert (given.keys, call.version, match.changed) == (stored, 1, [])
     assert f"keeps its own {GROUP}" in given.notes[-1]

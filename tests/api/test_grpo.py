@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 import json
 import re
-import sys
 
 import msgspec
 import pytest
@@ -16,8 +15,10 @@ from peft import LoraConfig, get_peft_model, prepare_model_for_kbit_training
 from transformers import AutoModelForCausalLM, AutoTokenizer, BitsAndBytesConfig
 
 import gvm_stream
-from gvm_stream.api.arguments import OF_TRAINER, Arguments, translate
+from gvm_stream.api import calls
+from gvm_stream.api.arguments import Arguments
 from gvm_stream.api.calls import CALL
+from gvm_stream.api.keys import OF_TRAINER, translate
 from gvm_stream.api.model_objects import origin_of
 from gvm_stream.api.trl_notes import NOTES, differences
 from gvm_stream.broker.resuming import SPOOL
@@ -265,13 +266,11 @@ def test_a_call_says_if_other_tokens_are_kept_than_in_transformers(translated, f
 
 
 def test_the_run_of_an_earlier_release_continues_with_the_keys_that_it_began_with(tmp_path):
-    module = sys.modules[gvm_stream.train.__module__]
-
     def own_run(optim):
         fields = {"optim": optim, "beta": 0.0}
         staging = tmp_path / ".gvm-stream-1" / "inputs"
         given = translate(Arguments(MODEL, ROWS, correct, None, None, None, True, None, None, None, fields), staging)
-        return given, *module._own_run(given, tmp_path / "run")
+        return given, *calls.own_run(given, tmp_path / "run")
 
     record = msgspec.to_builtins(own_run("adamw_torch")[1])
     write_atomically(tmp_path / "run" / SPOOL, b"")

@@ -14,7 +14,6 @@ from jupyter_client.manager import start_new_kernel
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 import gvm_stream
-from gvm_stream.api.inputs import data_source
 from gvm_stream.cli import main
 from gvm_stream.errors import ConfigError, DataError
 from gvm_stream.user_code import import_path
@@ -150,10 +149,3 @@ def test_functions_and_verifiers_are_summed_under_names_of_their_own(tmp_path):
     assert keys == {"weights": {"math": 1.0}, "functions": {f"{path}:reward": 0.5, f"{path}:reward_2": 2.0}}
     assert [import_path(name)("") for name in keys["functions"]] == [3, -3]
     assert reward_keys("math", path) == {"kind": "math"}
-
-
-def test_a_run_is_not_resumed_with_other_rows(tmp_path):
-    path = tmp_path / "train"
-    assert data_source(ROWS, "data", path, resume=False) == data_source(ROWS, "data", path, resume=True)
-    with pytest.raises(DataError, match="other rows than the run began with"):
-        data_source(ROWS[1:], "data", path, resume=True)

@@ -18,8 +18,9 @@ from PIL import Image
 from pyarrow import parquet
 
 import gvm_stream
-from gvm_stream.api.arguments import Arguments, translate
-from gvm_stream.api.inputs import data_source
+from gvm_stream.api.arguments import Arguments
+from gvm_stream.api.data_keys import data_source
+from gvm_stream.api.keys import translate
 from gvm_stream.config import DataSection, VerifierSection
 from gvm_stream.config.data import prompt_sources
 from gvm_stream.config.file import parse_config
@@ -122,7 +123,7 @@ def test_every_kind_of_source_gives_the_same_prompts(seeing, write, tmp_path):
     dataset.to_parquet(tmp_path / "typed.parquet")
     dataset.save_to_disk(tmp_path / "saved")
     held = (dataset, pd.read_parquet(tmp_path / "plain.parquet"), *(rows(a, tmp_path / "b.png") for a in (URI, BARE)))
-    staged = [data_source(one, "data", tmp_path / "inputs" / "train", resume=False, images=True) for one in held]
+    staged = [data_source(one, "data", tmp_path / "inputs" / "train", images=True) for one in held]
     assert all(Path(path).stat().st_size < 500 for path in staged)
     for name in ("plain.parquet", "table.csv", "typed.parquet", "saved", *staged):
         found = read(seeing, tmp_path / name, source="hub" if name == "saved" else "jsonl")
@@ -203,11 +204,11 @@ def test_urls_are_fetched_only_if_a_key_allows_it(seeing, write, tmp_path, capsy
             dataset = datasets.Dataset.from_list([{"prompt": "1+1", "answer": "2", "image": url} for url in urls])
             dataset = dataset.cast_column("image", datasets.Image())
             parquet.write_table(dataset.data.table, path := tmp_path / "rows.parquet")
-            for source in (path, data_source(dataset, "data", tmp_path / "train", resume=False, images=True)):
+            for source in (path, data_source(dataset, "data", tmp_path / "train", images=True)):
                 assert "data.image_urls = true" in read(seeing, source)[0].detail
             read(seeing, path, images=False)
             with pytest.raises(DataError, match="has images, which need"):
-                data_source(dataset, "data", tmp_path / "train", resume=False)
+                data_source(dataset, "data", tmp_path / "train")
             assert "HTTP/1" not in capsys.readouterr().err
             found, missing = read(seeing, path, image_urls=True)
             assert "HTTP/1" in capsys.readouterr().err
@@ -329,7 +330,7 @@ def test_init_tells_of_the_images_that_a_text_model_does_not_get(write, tmp_path
 
 def test_rows_of_a_stored_text_run_keep_their_name(tmp_path):
     rows = [{"prompt": "1+1", "image": {"bytes": png(A), "path": None}}]
-    paths = [data_source(rows, "data", tmp_path / "train", resume=False, images=images) for images in (False, True)]
+    paths = [data_source(rows, "data", tmp_path / "train", images=images) for images in (False, True)]
     assert Path(paths[0]).stem == Path(paths[1]).stem
 
 

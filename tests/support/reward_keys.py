@@ -1,6 +1,6 @@
 """The keys of [verifier] that `train` makes of a reward."""
 
-from gvm_stream.api.inputs import saved_reward, weighted_parts
+from gvm_stream.api.reward_keys import saved_reward, weighted_parts
 
 
 def reward_keys(reward, path):

@@ -1,21 +1,39 @@
-"""Finds out what the gold answers are, and with it the verifier, the instruction and the room for a response."""
+"""Finds out what the gold answers are, and chooses the verifier, its limits and the instruction that go with them."""
 
 from __future__ import annotations
 
+import math
 import re
-from collections.abc import Sequence
-from typing import NamedTuple
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, NamedTuple
 
 from gvm_stream.config import VerifierSection
 from gvm_stream.config.verifier import used_kinds
+from gvm_stream.data.chat_template import PromptEncoder
+from gvm_stream.data.prompts import Prompt
 from gvm_stream.errors import ConfigError
+from gvm_stream.processes.system import usable_cpus
 from gvm_stream.runner.setup.draft import Draft
 from gvm_stream.verify.answers import gold_text
+from gvm_stream.verify.code.gold import read_tests
+from gvm_stream.verify.code.syntax import statements
 from gvm_stream.verify.golds import gold_problem
 from gvm_stream.wording import COMMAND_LINE, Wording
 
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
 REASONING_TOKENS = 512
 LATEX = re.compile(r"\\(?!boxed)[a-z]{2,}|\\[(\[]|\$[A-Za-z(][^$\n]{0,80}\$")
+FIRST = {
+    "gsm8k": r"\A\s*([-+]?[\d,]*\d)",
+    "choice": r"\A\s*\(?([A-Za-z])\b",
+    "exact": r"\A\s*(.+?)\.?(?:\n|\Z)",
+}
+"""Patterns for short answers at the beginning of a response."""
+OPTIONS = re.compile(r"\bA\b.*\bB\b", re.DOTALL | re.IGNORECASE)
+START_S = 0.02
+"""Time that the sandbox may need around a test on a busy machine, in seconds."""
 
 
 class AnswerForm(NamedTuple):
@@ -65,6 +83,69 @@ def verifier_given(draft: Draft) -> bool:
     return "verifier.kind" in draft or bool(verifier.weights or verifier.functions) or verifier.kind == "agent"
 
 
+def decide_verifier(
+    draft: Draft, tokenizer: PreTrainedTokenizerBase, prompts: Sequence[Prompt], *, tiny: bool
+) -> AnswerForm:
+    """Decide how answers are judged, and what the model is told about them. Return what the gold answers are."""
+    config, given = draft.config(), verifier_given(draft)
+    answers = [prompt.answer for prompt in prompts]
+    form = _form_for(config.verifier, answers) if given else form_of(answers, config.data.train, draft.wording)
+    form = _with_room(form, [prompt.text for prompt in prompts])
+    if not given and form.kind == "choice" and not _majority(OPTIONS.search(prompt.text) for prompt in prompts):
+        raise ConfigError(
+            f"{draft.wording.data(config.data.train)}: the answers are option letters, but most prompts show no "
+            f"options; name their columns with {draft.wording.setting('data.choice_columns')}, or say with "
+            f"{draft.wording.setting('verifier.kind', 'choice')} that they are there"
+        )
+    marker = config.verifier.answer_marker
+    if config.data.format == "raw":
+        draft.decide("verifier.overlong.mode", "score", "without a chat template, responses go on to the cap")
+        if not given and form.kind in FIRST and not any("\n" in answer for answer in answers):
+            draft.decide("verifier.kind", "regex", "without a chat template, a response goes on after its answer")
+            draft.decide("verifier.patterns.answer", FIRST[form.kind], "a response has to begin with its answer")
+            return form._replace(max_tokens=0)
+    if not given:
+        draft.decide("verifier.kind", form.kind, form.reason)
+    if marker and form.instruction:
+        instruction = f"Please reason step by step, and end with {marker} and nothing but your final answer."
+        form = form._replace(instruction=instruction, max_tokens=form.max_tokens or REASONING_TOKENS)
+    marks = [marker] if marker else ["boxed", "####"]
+    told = sum(any(mark in prompt.text for mark in marks) for prompt in prompts) >= 0.95 * len(prompts)
+    if form.instruction and not (told or tiny or config.data.format == "raw"):
+        _instruct(draft, tokenizer, prompts, form)
+    return form
+
+
+def _majority(found: Iterable[object]) -> bool:
+    votes = [bool(one) for one in found]
+    return 2 * sum(votes) >= len(votes)
+
+
+def decide_code(
+    draft: Draft, tokenizer: PreTrainedTokenizerBase, prompts: Sequence[Prompt], *, tiny: bool
+) -> AnswerForm:
+    if not verifier_given(draft):
+        draft.decide("verifier.kind", CODE.kind, CODE.reason)
+    draft.decide("verifier.workers", min(16, max(1, int(usable_cpus()) // 2)), "programs that are tested at a time")
+    if draft.config().data.format == "raw":
+        draft.decide("verifier.overlong.mode", "score", "without a chat template, responses go on to the cap")
+    elif not tiny:
+        _instruct(draft, tokenizer, prompts, CODE)
+    return CODE
+
+
+def _instruct(draft: Draft, tokenizer: PreTrainedTokenizerBase, prompts: Sequence[Prompt], form: AnswerForm) -> None:
+    """Tell the model how to answer, if its chat template takes a system message and has not been applied already."""
+    config = draft.config()
+    if config.environment.agent:
+        return
+    encoder = PromptEncoder(tokenizer, config.data, source=config.model.source).with_system(form.instruction)
+    if all(encoder.is_rendered(prompt.text) for prompt in prompts):
+        draft.notes.append("The prompts have their chat template already, and are taken as they are.")
+    elif isinstance(encoder.encode([{"role": "user", "content": "1"}]), list):
+        draft.decide("data.system", form.instruction, "so that the verifier finds the answer")
+
+
 def form_of(answers: Sequence[str], data: str, wording: Wording = COMMAND_LINE) -> AnswerForm:
     """Return what the answers are. Raise ConfigError if no verifier can compare them with a response."""
     for form in FORMS:
@@ -86,7 +167,7 @@ def _only(answers: Sequence[str]) -> str:
     return "Answer with nothing but the answer itself."
 
 
-def form_for(verifier: VerifierSection, answers: Sequence[str]) -> AnswerForm:
+def _form_for(verifier: VerifierSection, answers: Sequence[str]) -> AnswerForm:
     """Return what goes with the verifiers that the user has chosen. Only the user knows what a model has to be told for
     a function, a service or a pattern."""
     kinds, known = used_kinds(verifier), {form.kind: form for form in FORMS}
@@ -97,7 +178,7 @@ def form_for(verifier: VerifierSection, answers: Sequence[str]) -> AnswerForm:
     return form._replace(instruction="", max_tokens=form.max_tokens or REASONING_TOKENS)
 
 
-def with_room(form: AnswerForm, prompts: Sequence[str]) -> AnswerForm:
+def _with_room(form: AnswerForm, prompts: Sequence[str]) -> AnswerForm:
     """Return the form for problems from competitions if the prompts are typeset like these, or else `form`. Their
     answers may be whole numbers, like those of word problems."""
     if (
@@ -108,3 +189,35 @@ def with_room(form: AnswerForm, prompts: Sequence[str]) -> AnswerForm:
         return form
     reason = "the prompts are mathematics in LaTeX, as in competitions"
     return form._replace(reason=reason, kind="math", max_tokens=4096, thinking_tokens=12288)
+
+
+def are_tests(values: Sequence[object]) -> bool:
+    """Return whether most of the filled cells of a column hold tests, judged by about 20 from all over it."""
+    filled = [value for value in values if value]
+    filled = filled[:: 1 + len(filled) // 20]
+    return 2 * sum(map(_is_tests, filled)) > len(filled)
+
+
+def _is_tests(value: object) -> bool:
+    for entry in ("", "any"):  # another column may name it
+        try:
+            code = read_tests(value, entry).asserts
+        except ValueError:
+            continue
+        return not code or bool(re.search(r"\bassert", code) and statements(code))
+    return False
+
+
+def decide_limits(draft: Draft, max_tests: int) -> None:
+    """Decide on the time and memory of a program that has up to `max_tests` tests."""
+    limits = VerifierSection().code
+    if max_tests and "verifier.timeout_s" not in draft:
+        draft.decide(
+            "verifier.code.cpu_s", min(30.0, limits.cpu_s + max_tests // 5), f"for up to {max_tests:,} tests together"
+        )
+        draft.decide("verifier.code.wall_s", 2 * float(str(draft.given("verifier.code.cpu_s"))), "twice the CPU time")
+        draft.decide("verifier.code.memory_mib", 1024, "programs for contests ask for large stacks")
+    wall_s = float(str(draft.given("verifier.code.wall_s") or limits.wall_s))
+    draft.decide(
+        "verifier.timeout_s", math.ceil(wall_s + 5 + max_tests * START_S), "the program's time and the sandbox's"
+    )

@@ -23,8 +23,7 @@ from gvm_stream.data.prompts import Prompt
 from gvm_stream.data.row_sample import RowSample
 from gvm_stream.data.sources import read_rows
 from gvm_stream.errors import ConfigError, DataError
-from gvm_stream.runner.setup.answers import verifier_given
-from gvm_stream.runner.setup.code import are_tests
+from gvm_stream.runner.setup.answers import are_tests, verifier_given
 from gvm_stream.runner.setup.draft import Draft
 from gvm_stream.runner.setup.images import decide_images
 from gvm_stream.verify.reward_function import needs_gold

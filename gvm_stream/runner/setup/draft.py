@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import copy
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -12,8 +14,9 @@ import msgspec
 from gvm_stream.config import Config
 from gvm_stream.config.credentials import referenced
 from gvm_stream.config.dotted_keys import dotted, nested
-from gvm_stream.config.file import parse_config
+from gvm_stream.config.file import parse_config, resolve_tables
 from gvm_stream.config.overrides import AnyOverrides, Overrides
+from gvm_stream.config.printing import toml_value
 from gvm_stream.errors import plain
 
 LONGEST_LINE = 110
@@ -44,7 +47,7 @@ class Draft:
 
     def values(self) -> dict[str, Any]:
         """Return the dotted keys so far. A table of options is one value."""
-        return dotted(nested({key: value for key, (value, _) in self._lines.items()}))
+        return dotted(self._tables())
 
     def count(self, key: str) -> int:
         """Return the number of entries that a table has so far."""
@@ -69,8 +72,14 @@ class Draft:
 
     def config(self) -> Config:
         """Return the configuration as decided so far. Raise ConfigError if something is wrong."""
-        raw = nested({key: value for key, (value, _) in self._lines.items()})
-        return parse_config(raw, self._name, self._overrides)
+        return parse_config(self._tables(), self._name, self._overrides)
+
+    def final_config(self, overrides: AnyOverrides = ()) -> Config:
+        """Return what `load_config` makes of the file, with absolute paths and the text of the chat template."""
+        return resolve_tables(copy.deepcopy(self._tables()), Path(self._name), Overrides.of(overrides)).config
+
+    def _tables(self) -> dict[str, Any]:
+        return nested({key: value for key, (value, _) in self._lines.items()})
 
     def text(self) -> str:
         """Return the content of the file."""
@@ -101,13 +110,7 @@ def _leaves(value: Any, key: str) -> Iterator[tuple[str, object]]:  # noqa: ANN4
         yield from _leaves(member, f"{key}.{name}".lstrip("."))
 
 
-def _toml(value: object) -> str:
-    if isinstance(value, dict):
-        return "{" + ", ".join(f"{_toml(name)} = {_toml(member)}" for name, member in value.items()) + "}"
-    return msgspec.json.encode(value).decode()
-
-
 def _line(key: str, value: object, reason: str) -> str:
-    setting = f"{key} = {plain(_toml(value))}"
+    setting = f"{key} = {toml_value(value)}"
     line = f"{setting} # {reason}"
     return line if len(line) <= LONGEST_LINE else f"# {reason}\n{setting}"

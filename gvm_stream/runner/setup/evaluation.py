@@ -156,15 +156,15 @@ def _interval(plan: EvaluationPlan, config: Config, left: float, *, needed: bool
 
 def _note(draft: Draft, plan: EvaluationPlan, *, counted: bool) -> None:
     steps, share = plan.work.steps, plan.total / (plan.total + plan.training)
-    length = f"{'an estimated ' * (steps != draft.given('run.steps'))}{steps:,} batch{'es' * (steps > 1)}"
+    length = f"{steps:,} batches" if steps > 1 else f"{steps} batch"
+    if steps != draft.given("run.steps"):
+        length = f"an estimated {length}"
     during = f"every {plan.every_steps:,} batches" if plan.every_steps > 1 else "after every batch"
     if share > 1.25 * SHARE:
         given = [key for key in ("eval.every_steps", "eval.samples") if key in draft.fixed]
         length += " and".join(f" with {key} = {draft.given(key)}" for key in given)
-    cost = (
-        f"Evaluations take about {max(1, round(100 * share))} % of a run of {length}: before and after training"
-        f"{f', and {during}' * bool(plan.points)}."
-    )
+    when = f"before and after training, and {during}" if plan.points else "before and after training"
+    cost = f"Evaluations take about {max(1, round(100 * share))} % of a run of {length}: {when}."
     used = f"all held-out prompts ({plan.evaluated:,})"
     if not counted:
         used = f"{plan.evaluated:,} held-out tasks if there are so many"

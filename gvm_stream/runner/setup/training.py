@@ -29,7 +29,7 @@ def decide_training(
     group = config.allocation.rollouts_per_prompt
     prompts = max(1, min(int((256 if gpu else 64) // group), train))
     rollouts = prompts * config.allocation.usual_group
-    about = "about " * config.allocation.has_target
+    about = "about " if config.allocation.has_target else ""
     draft.decide("allocation.prompts_per_step", prompts, f"the size of a batch: {about}{rollouts:g} rollouts")
     draft.decide("allocation.max_lag", 1, "the next batch is sampled while the learner trains")
     if not gpu:

@@ -297,7 +297,7 @@ def test_what_is_given_changes_what_depends_on_it(tmp_path, monkeypatch):
     [("Ann has $5 and gets $N. How much?", ("gsm8k", 512)), ("Find $x$ if $\\sqrt{x} = N$.", ("math", 4096))],
 )
 def test_competition_problems_get_room_to_reason(tmp_path, monkeypatch, question, expected):
-    monkeypatch.setattr("gvm_stream.runner.setup.decisions.context_window", lambda _: 32768)
+    monkeypatch.setattr("gvm_stream.runner.setup.token_limits.context_window", lambda _: 32768)
     monkeypatch.setattr("gvm_stream.runner.setup.decisions.preflight", lambda _: None)
     config = drafted(tmp_path, [{"problem": question.replace("N", str(n)), "answer": n} for n in range(40)]).config()
     assert (config.verifier.kind, config.sampling.max_tokens) == expected

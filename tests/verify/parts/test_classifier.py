@@ -12,7 +12,7 @@ from safetensors.torch import load_file, save_file
 from tokenizers import Tokenizer, models, processors
 from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForSequenceClassification, PreTrainedTokenizerFast
 
-from gvm_stream.api.findings import Findings
+from gvm_stream.api.arguments import Findings
 from gvm_stream.api.reward_models import FORMAT, reward_model_path, trl_format
 from gvm_stream.config.judges import RewardModelSection
 from gvm_stream.errors import ConfigError

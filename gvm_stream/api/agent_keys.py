@@ -1,4 +1,4 @@
-"""Turns a call with TRL's `environment_factory` into one with an agent."""
+"""Turns `tools`, `agent` and `environment_factory` into keys, and writes their functions to files for the producers."""
 
 from __future__ import annotations
 
@@ -6,26 +6,80 @@ import inspect
 import math
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from functools import partial, update_wrapper
 from os import PathLike
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any, cast, get_type_hints
 
-from gvm_stream.api.findings import shown
-from gvm_stream.api.inputs import reward_name, weighted_parts
-from gvm_stream.api.trl_convention import names_argument
+from gvm_stream.api.arguments import Arguments, Findings, shown
+from gvm_stream.api.functions import save_functions
+from gvm_stream.api.grpo import has_budget
+from gvm_stream.api.reward_keys import NEVER, names_argument, reads_progress, reward_name, weighted_parts
+from gvm_stream.api.trl_notes import NOTES
+from gvm_stream.config.trl_fields import GrpoArguments
+from gvm_stream.environments.agents.function import agent_problem
 from gvm_stream.environments.factory import CHOICE, REWARDS, EnvironmentReward, FactoryAgent, tools_of
-from gvm_stream.environments.tools.functions import schema_of
+from gvm_stream.environments.tools.functions import Tool, schema_of
 from gvm_stream.errors import ConfigError, DataError
-
-if TYPE_CHECKING:
-    from gvm_stream.api.arguments import Arguments
+from gvm_stream.files import write_atomically
 
 ROWS, HELD_OUT_ROWS = 1024, 16
 """Numbers of empty rows for environments that make their own tasks."""
 ITERATIONS = "environment.max_tool_calling_iterations"
 
 
+def saved_tools(tools: object, path: Path, findings: Findings) -> tuple[dict[str, object], str]:
+    """Return the keys for the argument `tools`, and the checksum of its functions, which are written to `path`."""
+    try:
+        return _saved(tools, path) if tools else ({}, "")
+    except ConfigError as error:
+        findings.refuse(error.args[0].removeprefix("environment."))
+        return {}, ""
+
+
+def saved_agent(agent: object, path: Path, findings: Findings) -> tuple[dict[str, object], str]:
+    """Return the keys for the argument `agent`, and the checksum of its function, which is written to `path`."""
+    if agent is None or isinstance(agent, str):
+        return {"environment.agent": agent} if agent else {}, ""
+    try:
+        if problem := agent_problem(agent):
+            raise ConfigError(f"agent = {getattr(agent, '__name__', None) or shown(agent)} {problem}")
+        return {"environment.agent": f"{path}:agent"}, _write("agent", {"agent": cast("Tool", agent)}, path)
+    except ConfigError as error:
+        findings.refuse(error.args[0])
+        return {}, ""
+
+
+def _saved(tools: object, path: Path) -> tuple[dict[str, object], str]:
+    if not isinstance(tools, list | tuple):
+        raise ConfigError(f"tools = {shown(tools)}: expected a list of functions")
+    functions: dict[str, Tool] = {}
+    for tool in (tool for tool in tools if not isinstance(tool, str)):
+        name = getattr(tool, "__name__", "")
+        if not callable(tool) or not name.isidentifier() or name in functions:
+            raise ConfigError(f"tools has {shown(tool)}; expected functions with names that differ")
+        schema_of(name, tool)
+        functions[name] = update_wrapper(partial(tool), tool)
+        # Hints that are texts may name what only the script has imported.
+        functions[name].__annotations__ = get_type_hints(tool)
+    paths = [tool if isinstance(tool, str) else f"{path}:{tool.__name__}" for tool in tools]
+    return {"environment.tools": paths}, _write("tools", functions, path) if functions else ""
+
+
+def _write(argument: str, functions: dict[str, Tool], path: Path) -> str:
+    """Write functions to `path`, and return their checksum."""
+    try:
+        source, checksum = save_functions(functions, path.parent)
+    except ConfigError as error:
+        reason = error.args[0].removeprefix("reward ").replace("the verifier's", "other")
+        raise ConfigError(reason if argument in functions else f"{argument}: {reason}") from error
+    write_atomically(path, source)
+    return checksum
+
+
 class FactoryCall:
-    """Changes the rows, the rewards and the keywords of `call`. Raises ConfigError or DataError."""
+    """A call with TRL's `environment_factory`. Its rows, rewards and keywords are changed into those of a call with an
+    agent. Raises ConfigError or DataError."""
 
     def __init__(self, given: Any, call: Arguments) -> None:  # noqa: ANN401
         self._factories = dict(given) if isinstance(given, Mapping) else {None: given}
@@ -36,8 +90,8 @@ class FactoryCall:
         tools = call.keywords.pop("tools", None) or []
         if not isinstance(tools, list | tuple) or not all(hasattr(tool, "__name__") for tool in tools):
             raise ConfigError(f"tools = {shown(tools)}: expected a list of functions beside environment_factory")
-        self.has_data = call.data is not None
-        if not self.has_data:
+        self._has_data = call.data is not None
+        if not self._has_data:
             call.data = [{}] * ROWS
             call.eval_data = [{}] * HELD_OUT_ROWS if call.eval_data is None else call.eval_data
         call.data, call.eval_data = self._numbered(call.data, "data"), self._numbered(call.eval_data, "eval_data")
@@ -45,7 +99,7 @@ class FactoryCall:
         if call.reward is not None:
             parts = [(self._stand_in(part), weight) for part, weight in weighted_parts(call.reward)]
             call.reward = dict(parts) if isinstance(call.reward, Mapping) else [part for part, _ in parts]
-        self.reads_progress = any(names_argument(part, "trainer_state") for part in self._computed)
+        self._reads_progress = any(map(reads_progress, self._computed))
         schemas, owners = {}, defaultdict(list)
         for name, factory in self._factories.items():
             schemas[name] = _schemas(environment := factory(), tools)
@@ -57,14 +111,21 @@ class FactoryCall:
             raise ConfigError("environment_factory has no method get_reward; expected one, or reward_funcs")
         call.keywords["agent"] = FactoryAgent(self._factories, schemas, tools, self._computed)
 
-    def adapted(self, keys: Mapping[str, Any]) -> dict[str, object]:
-        """Return the keys of the call as the agent needs them."""
+    def adapted(
+        self, keys: Mapping[str, Any], own: Mapping[str, object], trl: GrpoArguments | None, findings: Findings
+    ) -> dict[str, object]:
+        """Return the `keys` of the call as the agent needs them. `own` are those that it names itself."""
+        if trl and trl.max_steps < 0 and not (self._has_data or has_budget(own)):
+            findings.refuse("environment_factory without train_dataset has no epochs; expected max_steps")
+        findings.notes += [NOTES[name] for name in ("environments", "instances", "results", "cut_calls")]
         found = dict(keys)
         if iterations := found.pop(ITERATIONS, 0):
             found["environment.args"] = {"max_iterations": iterations}
         batch: list[Any] = [found.get(f"allocation.{key}") for key in ("prompts_per_step", "rollouts_per_prompt")]
         if all(isinstance(size, int) for size in batch):  # servers of environments are sized for TRL's batch
             found.setdefault("environment.max_in_flight", math.prod(batch))
+        if self._reads_progress and "learner.max_skipped" not in own:
+            found["learner.max_skipped"] = NEVER
         return found
 
     def _numbered(self, data: Any, name: str) -> Any:  # noqa: ANN401
