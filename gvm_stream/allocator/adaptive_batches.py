@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -10,37 +10,42 @@ import numpy as np
 
 from gvm_stream.allocator.adaptive.exact_total import resized, with_total
 from gvm_stream.allocator.adaptive.planner import AdaptivePlanner
-from gvm_stream.allocator.adaptive.rule import TargetRule
 from gvm_stream.allocator.arrays import Floats, Ints
-from gvm_stream.allocator.closing import close_group, learn
+from gvm_stream.allocator.closing import close_group, learn, learn_from_batch
 from gvm_stream.allocator.monitoring.monitor import Monitor
-from gvm_stream.allocator.open_group import OpenBatch, OpenGroup, PlannedGroup
+from gvm_stream.allocator.open_group import OpenBatch, OpenGroup, PlannedGroup, StoredPlan
 from gvm_stream.allocator.planner import Decision
 from gvm_stream.allocator.policies import PromptStats
 from gvm_stream.allocator.prompts import Prompts
-from gvm_stream.allocator.selection.draw import Selection
-from gvm_stream.allocator.types import ClosedGroup, Scored
+from gvm_stream.allocator.selection.draw import CALL_STREAM, Selection
+from gvm_stream.allocator.types import Scored, Unscorable
 
 POOL = 128
 """Number of recent prompts that those of a call are compared with, if the call has fewer."""
-_Saved = tuple[int, int, float, tuple[float, float], bool, None, float, float, TargetRule, float]
+UNSELECTED_STREAM = 7
+"""Number of the random stream for the plans of prompts that `select` has not chosen."""
 
 
 class AdaptiveBatches:
     """Prompts are positions. The plan of a selected prompt is kept until its group is committed."""
 
-    def __init__(self, planner: AdaptivePlanner, prompts: Prompts, seed: int) -> None:
-        self._planner, self._prompts, self._seed = planner, prompts, seed
-        self.monitor = Monitor(planner, prompts)
+    def __init__(self, planner: AdaptivePlanner, prompts: Prompts, monitor: Monitor, seed: int) -> None:
+        self._planner, self._prompts, self._monitor, self._seed = planner, prompts, monitor, seed
         self._plans: dict[int, PlannedGroup] = {}
         self._recent: list[int] = []
         self._draws = 0
         self._expected_at: list[int] = []
         """Policy version and binary magnitude of the pool for which the curriculum's gain was last predicted."""
 
-    def select(self, asked: Ints, count: int, strata: Ints, version: int) -> Ints:
-        """Return the indices of exactly `count` candidates."""
-        order = (rng := self._begin_draw(version)).permutation(len(asked))  # the first ones become control groups
+    def candidates_for(self, count: int) -> int:
+        return self._planner.draw.candidates_for(count)
+
+    def select(self, asked: Ints, count: int | None, strata: Ints, version: int) -> Ints:
+        """Return the indices of exactly `count` candidates, or without it of those that `_thin` leaves."""
+        if count is None:
+            return self._thin(asked, version)
+        rng = self._begin_draw(version)
+        order = rng.permutation(len(asked))  # the first ones become control groups
         stats, chosen = self._planner.prompt_stats(asked[order], version, rng), []
 
         def draw(odds: Floats, _: int, control_share: float) -> Selection:
@@ -54,7 +59,7 @@ class AdaptiveBatches:
         self._keep(self._planner.plan_groups(stats, strata[order], draw))
         return np.sort(order[chosen[0].indices])
 
-    def thin(self, asked: Ints, version: int) -> Ints:
+    def _thin(self, asked: Ints, version: int) -> Ints:
         """Return the indices of the candidates that are drawn, each with its own probability."""
         stats, chosen = self._among_recent(asked, version, self._begin_draw(version)), []
 
@@ -77,43 +82,46 @@ class AdaptiveBatches:
             plans = with_total(plans, total, 1, limits, np.random.default_rng((self._seed, self._draws, version)))
         return np.array([plan.rollouts for plan in plans])
 
-    def commit(
-        self, outcomes: dict[int, list[Scored | None]], tokens: Sequence[int], version: int
-    ) -> tuple[ClosedGroup, ...]:
-        """Learn from the outcomes of each prompt, with None for no verdict, and from the `tokens` of each."""
-        planner, groups = self._planner, []
-        for number, plan in enumerate(self._plans_of([*outcomes], version)):
-            group = OpenGroup(number, version, resized(plan, len(own := outcomes[plan.prompt])))
-            group.launch(*range(len(own)))
-            for index, outcome in enumerate(own):
-                group.record(index, outcome)
-            group.tokens = tokens[number]
-            closed = close_group(Decision(group, exit="all_ended"), self._prompts.ids[plan.prompt], planner, "", ())
-            groups.append((group, closed))
-        to_train = planner.for_training(tuple(closed for _, closed in groups))
-        for group, _ in groups:
-            self._plans.pop(group.prompt, None)
+    def commit(self, groups: Mapping[int, Sequence[Scored | Unscorable]], version: int) -> list[tuple[float, Floats]]:
+        """Learn from the outcomes of each prompt. Return its weight, and the coefficients of its scored rollouts."""
+        planner, ended = self._planner, []
+        for number, plan in enumerate(self._plans_of([*groups], version)):
+            outcomes = groups[plan.prompt]
+            group = OpenGroup(number, version, resized(plan, len(outcomes)))
+            group.launch(*range(len(outcomes)))
+            for index, outcome in enumerate(outcomes):
+                group.record(index, outcome if isinstance(outcome, Scored) else None)
+                group.tokens += outcome.tokens
+            ended.append(
+                (group, close_group(Decision(group, exit="all_ended"), self._prompts.ids[plan.prompt], planner))
+            )
             learn(group, planner, self._prompts, version)
-        batch = OpenBatch(number=version, min_version=version, groups=[*range(len(groups))])
-        batch.relative_target = planner.relative_target
-        variances = self.monitor.observe_batch(batch, groups, lambda _: None)
-        self.monitor.observe_stops(groups)
-        planner.observe(batch, groups, variances)
-        planner.remember_rewards(groups)
-        return to_train
+            self._plans.pop(plan.prompt, None)
+        to_train = planner.for_training(tuple(closed for _, closed in ended))
+        batch = OpenBatch(
+            number=version, min_version=version, groups=[*range(len(ended))], relative_target=planner.relative_target
+        )
+        learn_from_batch(batch, ended, planner, self._monitor)
+        return [(closed.weight, np.array([member.coefficient for member in closed.members])) for closed in to_train]
 
     def state_dict(self) -> dict[str, Any]:
         planner = self._planner
         own = [*self._plans.values()], self._recent, self._draws, self._expected_at, planner.relative_target
         saved = msgspec.to_builtins([*own, planner.recent_rewards])
-        return {"planner": planner.state_dict(), "monitor": self.monitor.state_dict(), "calls": saved}
+        return {
+            "recent": [],  # the stored format has the keys of `PolicyBatches` under every policy
+            "selection": {"selector": None, "draws": 0, "offered": [], "weights": []},
+            "adaptive": {"planner": planner.state_dict(), "monitor": self._monitor.state_dict(), "calls": saved},
+        }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        planner = self._planner
-        planner.load_state_dict(state["planner"])
-        self.monitor.load_state_dict(state["monitor"])
-        plans, recent, self._draws, expected_at, planner.relative_target, rewards = state["calls"]
-        self._plans = {plan[0]: PlannedGroup(*plan) for plan in msgspec.convert(plans, list[_Saved])}
+        if "adaptive" not in state:  # it was saved under another policy
+            return
+        planner, saved = self._planner, state["adaptive"]
+        planner.load_state_dict(saved["planner"])
+        self._monitor.load_state_dict(saved["monitor"])
+        plans, recent, self._draws, expected_at, planner.relative_target, rewards = saved["calls"]
+        self._plans = {plan[0]: PlannedGroup(*plan) for plan in msgspec.convert(plans, list[StoredPlan])}
         self._recent, self._expected_at = [*recent], [*expected_at]
         planner.recent_rewards = msgspec.convert(rewards, type(planner.recent_rewards))
 
@@ -121,7 +129,7 @@ class AdaptiveBatches:
         if self._expected_at != (now := [version, len(self._prompts.ids).bit_length()]):
             self._planner.expect_gain(self._prompts, version)
         self._expected_at, self._draws = now, self._draws + 1
-        return np.random.default_rng((self._seed, self._draws, 5))
+        return self._planner.rng(self._draws, CALL_STREAM)
 
     def _keep(self, plans: Sequence[PlannedGroup]) -> None:
         self._plans |= {plan.prompt: plan for plan in plans}
@@ -137,7 +145,7 @@ class AdaptiveBatches:
         """Return the plan of each prompt. Those that were not selected are planned now, as if all were sampled."""
         plans = {prompt: self._plans[prompt] for prompt in asked if prompt in self._plans}
         if others := [prompt for prompt in dict.fromkeys(asked) if prompt not in plans]:
-            rng = np.random.default_rng((self._seed, version, others[0], 7))
+            rng = np.random.default_rng((self._seed, version, others[0], UNSELECTED_STREAM))
             stats, ones = self._among_recent(np.array(others), version, rng), np.ones(len(others))
             every = Selection(np.arange(len(others)), ones, ones, 0)
             found = self._planner.plan_groups(

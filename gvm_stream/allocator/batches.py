@@ -5,8 +5,7 @@ The group sizes follow from results of earlier batches alone, so the gradient of
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
-from itertools import islice
+from collections.abc import Iterable, Sequence
 from threading import Lock
 from typing import Any, NamedTuple
 
@@ -16,28 +15,19 @@ from numpy.typing import ArrayLike
 
 from gvm_stream.allocator.adaptive.planner import AdaptivePlanner
 from gvm_stream.allocator.adaptive_batches import AdaptiveBatches
-from gvm_stream.allocator.arrays import Bools, Floats, Ints
-from gvm_stream.allocator.budget import Rollouts
-from gvm_stream.allocator.coefficients import FIXED
+from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.costs import Costs, check_costs, check_prompt_tokens
 from gvm_stream.allocator.estimates.features import Features
 from gvm_stream.allocator.monitoring.logged import logged_metrics
-from gvm_stream.allocator.monitoring.monitor import Monitor
 from gvm_stream.allocator.monitoring.reward_watch import RewardWatch
-from gvm_stream.allocator.open_group import PlannedGroup
-from gvm_stream.allocator.outcome_check import check_arrays, check_some_prompts
-from gvm_stream.allocator.planner import GroupPlanner
-from gvm_stream.allocator.prompts import Prompts
-from gvm_stream.allocator.published.coefficients import down_sample
+from gvm_stream.allocator.online import OnlineAllocator
+from gvm_stream.allocator.outcome_check import check_arrays, check_some_prompts, outcomes_of_arrays
+from gvm_stream.allocator.published.batches import PolicyBatches
 from gvm_stream.allocator.published.planner import PolicyPlanner
-from gvm_stream.allocator.published.selectors import WeightedDraw
-from gvm_stream.allocator.selection.draw import Selection
 from gvm_stream.allocator.settings import Settings, policy_in_words, refuse_online_settings, warn_without_outcomes
 from gvm_stream.allocator.types import PromptId, Scored
 
 STATE_FORMAT = 1
-RECENT = 512
-"""Number of most recently requested prompts over which the budget is averaged when `sizes` gets only a few."""
 
 
 class CommittedBatch(NamedTuple):
@@ -51,25 +41,6 @@ class CommittedBatch(NamedTuple):
     weights: Floats
     """Factor on each rollout's advantage, for a trainer that has its own baseline within each group. Prompts
     then count alike, however many rollouts they have."""
-
-
-class _Rollouts(NamedTuple):
-    """The arguments of a commit. Arrays are [N]."""
-
-    rewards: Floats
-    tokens: Ints
-    successes: Bools
-    grad_sq_norms: Floats | None
-    version: int
-
-    def outcome(self, row: int) -> Scored | None:
-        if np.isnan(reward := float(self.rewards[row])):
-            return None
-        norm = None if self.grad_sq_norms is None else float(self.grad_sq_norms[row])
-        tokens, success = int(self.tokens[row]), bool(self.successes[row])
-        return Scored(
-            reward=reward, tokens=tokens, seconds=0, oldest_version=self.version, grad_sq_norm=norm, success=success
-        )
 
 
 class BatchAllocator:
@@ -125,13 +96,6 @@ class BatchAllocator:
         """False if the baseline of the advantages may be the estimated pass rate."""
         self.version = 0
         """Newest policy version seen so far."""
-        self._recent: dict[int, None] = {}
-        """Positions of the prompts that `sizes` was recently asked for, the newest first."""
-        self._draws = 0
-        self._offered: list[int] = []
-        """Positions of the most recent candidates. `select` without a count ranks new candidates against them."""
-        self._weights: dict[int, float] = {}
-        """Importance weight of each prompt from when it was last selected; only with `unbiased`."""
         self._watch = RewardWatch()
         self._begin()
         self.set_costs(costs)
@@ -147,8 +111,8 @@ class BatchAllocator:
             ValueError: For bad features, or unless the estimates are learned. Nothing has changed then.
         """
         with self._lock:
-            encoded = self._estimates.population.encode(features, len(prompts))
-            self._planner.describe(np.array(self._positions(prompts), np.int64), encoded)
+            encoded = self._core.estimates.population.encode(features, len(prompts))  # before prompts are added
+            self._core.planner.describe(np.array(self._positions(prompts), np.int64), encoded)
 
     def expect(self, successes: float, failures: float, prompts: Sequence[PromptId] | None = None) -> None:
         """Take the outcomes of an evaluation before training as the first prior, as `OnlineAllocator.expect` does.
@@ -160,8 +124,8 @@ class BatchAllocator:
         """
         check_some_prompts(prompts)
         with self._lock:
-            positions = range(len(self._prompts.ids)) if prompts is None else self._positions(prompts)
-            self._planner.expect(np.array(positions, np.int64), successes, failures)
+            self._add_new(() if prompts is None else prompts)
+            self._core.expect(successes, failures, prompts)
 
     def set_prompt_tokens(self, prompts: Sequence[PromptId], tokens: Iterable[int]) -> None:
         """Set the prompt lengths that `Costs` apply to.
@@ -175,7 +139,7 @@ class BatchAllocator:
         """
         counts = check_prompt_tokens(tokens, len(prompts))
         with self._lock:
-            self._estimates.set_prompt_tokens(np.array(self._positions(prompts), np.int64), counts)
+            self._core.estimates.set_prompt_tokens(np.array(self._positions(prompts), np.int64), counts)
 
     def set_costs(self, costs: Costs | None) -> None:
         """Have `elimination` select by seconds instead of by tokens, or have `adaptive` subsample.
@@ -187,9 +151,10 @@ class BatchAllocator:
             ValueError: For anything but `Costs` or None, and for a policy that does not use costs.
         """
         if check_costs(costs) and not self.settings.capabilities.uses_costs:
-            given = "a number as training_cost" if self._adaptive else f"policy {self.settings.policy!r}"
+            adaptive = self.settings.capabilities.meets_target
+            given = "a number as training_cost" if adaptive else f"policy {self.settings.policy!r}"
             raise ValueError(f'costs have no effect with {given}; expected elimination, or adaptive with "auto"')
-        self._planner.costs = costs
+        self._core.planner.costs = costs
 
     def candidates_for(self, count: int) -> int:
         """Return how many candidates to offer to `select`.
@@ -199,7 +164,7 @@ class BatchAllocator:
         Args:
             count: Number of prompts to be selected.
         """
-        return (self._planner.draw if self._adaptive else self._policy_planner.selector).candidates_for(count)
+        return self._rule.candidates_for(count)
 
     def select(
         self, candidates: Sequence[PromptId], count: int | None = None, *, strata: Sequence[str] | None = None
@@ -228,23 +193,11 @@ class BatchAllocator:
             raise ValueError(f"{len(strata)} strata with count = {count}, expected {offered} and a count")
         with self._lock:
             asked = np.array(self._positions(candidates), np.int64)
-            of = np.unique([""] * offered if strata is None else list(map(str, strata)), return_inverse=True)[1]
             if count == 0 or not offered:
                 return np.arange(0)
-            if rule := self._adaptive:
-                return rule.thin(asked, self.version) if count is None else rule.select(asked, count, of, self.version)
-            if not isinstance(selector := self._policy_planner.selector, WeightedDraw):
-                return np.arange(offered)[:count]
-            self._draws += 1
-            rng = np.random.default_rng((self._seed, self._draws, 5))
-            if count is None:
-                self._offered = (asked.tolist() + self._offered)[: max(RECENT, offered)]
-                drawn = selector.thin(self._planner.prompt_stats(np.array(self._offered), self.version, rng), offered)
-            else:
-                drawn = selector.select(self._planner.prompt_stats(asked, self.version, rng), count, of)
-            if selector.elimination.unbiased:
-                self._weights.update(zip(asked[drawn.indices].tolist(), drawn.weights.tolist(), strict=True))
-            return drawn.indices
+            names = [""] * offered if strata is None else list(map(str, strata))
+            _, stratum_of = np.unique(names, return_inverse=True)
+            return self._rule.select(asked, count, stratum_of, self.version)
 
     def sizes(self, prompts: Sequence[PromptId], total: int | None = None) -> Ints:
         """Plan the group sizes of these prompts.
@@ -271,18 +224,7 @@ class BatchAllocator:
         if not count:
             return np.zeros(0, np.int64)
         with self._lock:
-            asked = self._positions(prompts)
-            if self._adaptive:
-                return self._adaptive.sizes(asked, total, self.version)
-            if total is not None:
-                plan = self._plan(asked, Rollouts(rollouts=total / count))
-                return np.array([group.rollouts for group in plan])
-            self._recent = {**dict.fromkeys(asked), **self._recent}
-            together = list(islice(self._recent, max(RECENT, len(set(asked)))))
-            self._recent = dict.fromkeys(together)
-            planned = self._plan(together)
-            size_of = {group.prompt: group.rollouts for group in planned}
-            return np.array([size_of[position] for position in asked])
+            return self._rule.sizes(self._positions(prompts), total, self.version)
 
     def commit(
         self,
@@ -317,16 +259,16 @@ class BatchAllocator:
         advantages, weights = np.zeros(len(reward)), np.zeros(len(reward))
         with self._lock:
             sampled = self.version if version is None else version
-            of, mean = np.array(self._positions(prompts), np.int64), self.settings.budget.rollouts
-            order = np.argsort(of, kind="stable")
-            different, starts = np.unique(of[order], return_index=True)
-            groups = dict(zip(different.tolist(), np.split(order, starts)[1:], strict=True))
-            rollouts = _Rollouts(reward, length, succeeded, grad_sq_norm, sampled)
+            rows_of = _rows_by_prompt(self._positions(prompts))
+            outcomes = outcomes_of_arrays(reward, length, succeeded, version=sampled, grad_sq_norms=grad_sq_norm)
+            groups = {prompt: [outcomes[row] for row in rows] for prompt, rows in rows_of.items()}
             self._watch.observe(succeeded[~np.isnan(reward)])
-            learn = self._learn_by_rule if self._adaptive else self._learn
-            for rows, (weight, coefficients) in zip(groups.values(), learn(groups, rollouts), strict=True):
-                if len(scored := rows[~np.isnan(reward[rows])]):
-                    advantages[scored], weights[scored] = mean * weight * coefficients, mean * weight / len(scored)
+            weighted = self._rule.commit(groups, sampled) if groups else []
+            for rows, (weight, coefficients) in zip(rows_of.values(), weighted, strict=True):
+                if scored := [row for row in rows if isinstance(outcomes[row], Scored)]:
+                    factor = self.settings.budget.rollouts * weight
+                    advantages[scored] = factor * coefficients
+                    weights[scored] = factor / len(scored)
             self.version = max(self.version, sampled + (version is None))
         return CommittedBatch(advantages, weights)
 
@@ -334,26 +276,20 @@ class BatchAllocator:
         """Return named figures for a trainer's logs: the prompts by their state. `adaptive` adds the group sizes of the
         last commit, and the measured gain."""
         with self._lock:
-            monitor = self._adaptive.monitor if self._adaptive else Monitor(self._planner, self._prompts)
-            return logged_metrics(monitor.census(self.version), monitor.gain()) if self._prompts.ids else {}
+            core = self._core
+            return logged_metrics(core.monitor.census(self.version), core.gain) if core.prompts.ids else {}
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state as plain data with bytes in it, for pickle, msgpack or `torch.save`."""
         with self._lock:
             return {
                 "format": STATE_FORMAT,
-                "ids": list(self._prompts.ids),
-                "estimates": self._estimates.state_dict(),
-                "recent": list(self._recent),
+                "ids": list(self._core.prompts.ids),
+                "estimates": self._core.estimates.state_dict(),
                 "version": self.version,
-                "costs": msgspec.to_builtins(self._planner.costs),
-                "selection": {
-                    "selector": None if self._adaptive else self._policy_planner.selector.state_dict() or None,
-                    "draws": self._draws,
-                    "offered": list(self._offered),
-                    "weights": list(self._weights.items()),
-                },
-            } | ({"adaptive": self._adaptive.state_dict()} if self._adaptive else {})
+                "costs": msgspec.to_builtins(self._core.planner.costs),
+                **self._rule.state_dict(),
+            }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Continue from a saved state.
@@ -370,75 +306,39 @@ class BatchAllocator:
         if (found := state.get("format")) != STATE_FORMAT or "recent" not in state:
             raise ValueError(f"this is no state of a BatchAllocator (format {found}, expected {STATE_FORMAT})")
         with self._lock:
-            costs = msgspec.convert(state.get("costs", self._planner.costs), Costs | None)
+            costs = msgspec.convert(state.get("costs", self._core.planner.costs), Costs | None)
             self._begin()
-            self._planner.costs = costs
-            self._prompts.add(state["ids"])
-            self._estimates.load_state_dict(state["estimates"])
-            self._recent, self.version = dict.fromkeys(state["recent"]), state["version"]
-            if self._adaptive:
-                if "adaptive" in state:
-                    self._adaptive.load_state_dict(state["adaptive"])
-            elif (saved := state.get("selection")) and saved["selector"] and self.settings.capabilities.draws_prompts:
-                (selector := self._policy_planner.selector).load_state_dict(saved["selector"])
-                self._draws, self._offered = saved["draws"], list(saved["offered"])
-                self._weights = dict(saved["weights"]) if selector.elimination.unbiased else {}
+            self._core.planner.costs = costs
+            self._core.add(state["ids"])
+            self._core.estimates.load_state_dict(state["estimates"])
+            self._rule.load_state_dict(state)
+            self.version = state["version"]
 
     def _begin(self) -> None:
-        self._estimates = self.settings.make_estimates()
-        self._prompts = Prompts(self._seed, self._estimates.grow, self._estimates.reset)
-        self._draws, self._offered, self._weights = 0, [], {}
-        self._planner: GroupPlanner
-        self._adaptive: AdaptiveBatches | None = None
-        if self.settings.capabilities.meets_target:
-            self._planner = planner = AdaptivePlanner(self.settings, self._estimates, self._seed)
-            planner.leave_one_out = self.leave_one_out
-            self._adaptive = AdaptiveBatches(planner, self._prompts, self._seed)
-        else:  # their gain is measured by groups that `OnlineAllocator` plans
-            without_controls = msgspec.structs.replace(self.settings, shadow_uniform=0.0)
-            self._planner = self._policy_planner = PolicyPlanner(without_controls, self._estimates, self._seed)
+        """Start without prompts. The caller samples the groups, so the core never issues work."""
+        settings = self.settings
+        if not settings.capabilities.meets_target:  # other policies have control groups only in batches that they plan
+            settings = msgspec.structs.replace(settings, shadow_uniform=0.0)
+        self._core = core = OnlineAllocator(settings, seed=self._seed)
+        self._rule: AdaptiveBatches | PolicyBatches
+        if isinstance(core.planner, AdaptivePlanner):
+            core.planner.leave_one_out = self.leave_one_out
+            self._rule = AdaptiveBatches(core.planner, core.prompts, core.monitor, self._seed)
+        else:
+            assert isinstance(core.planner, PolicyPlanner)
+            self._rule = PolicyBatches(core.planner)
 
-    def _learn(self, groups: dict[int, Ints], rollouts: _Rollouts) -> Iterator[tuple[float, Floats]]:
-        """Yield the weight of each prompt, and the coefficients of its scored rows."""
-        reward, length, succeeded, grad_sq_norm, version = rollouts
-        factors = self._planner.prompt_stats(np.array([*groups], np.int64), version).weight
-        factors = factors * self._selection_weights([*groups])
-        for (position, rows), weight in zip(groups.items(), factors.tolist(), strict=True):
-            won = succeeded[scored := rows[~np.isnan(reward[rows])]]
-            norms = [] if grad_sq_norm is None else grad_sq_norm[scored].tolist()
-            self._estimates.observe_group(
-                position,
-                successes=won.tolist(),
-                rewards=reward[scored].tolist(),
-                tokens=int(length[rows].sum()),
-                completed=len(rows),
-                version=version,
-                grad_sq_norms=list(zip(won.tolist(), length[scored].tolist(), norms, strict=False)),
-            )
-            yield weight, self._coefficients(reward[scored], won) if len(scored) else np.zeros(0)
-
-    def _learn_by_rule(self, groups: dict[int, Ints], rollouts: _Rollouts) -> Iterator[tuple[float, Floats]]:
-        assert self._adaptive
-        outcomes = {position: [*map(rollouts.outcome, rows)] for position, rows in groups.items()}
-        tokens = [int(rollouts.tokens[rows].sum()) for rows in groups.values()]
-        for group in self._adaptive.commit(outcomes, tokens, rollouts.version) if groups else ():
-            yield group.weight, np.array([member.coefficient for member in group.members])
-
-    def _selection_weights(self, positions: list[int]) -> Floats:
-        return np.array([self._weights.get(position, 1.0) for position in positions])
-
-    def _plan(self, positions: list[int], budget: Rollouts | None = None) -> list[PlannedGroup]:
-        selection = None
-        if self._weights:
-            weights = self._selection_weights(positions)
-            selection = Selection(np.arange(len(positions)), 1 / weights, weights, controls=0)
-        return self._policy_planner.plan(positions, self.version, self.version, budget, selection)
+    def _add_new(self, prompts: Iterable[PromptId]) -> None:
+        self._core.add([prompt for prompt in dict.fromkeys(prompts) if prompt not in self._core.prompts.position])
 
     def _positions(self, prompts: Sequence[PromptId]) -> list[int]:
-        known = self._prompts.position
-        self._prompts.add([prompt for prompt in dict.fromkeys(prompts) if prompt not in known])
-        return [known[prompt] for prompt in prompts]
+        self._add_new(prompts)
+        return [self._core.prompts.position[prompt] for prompt in prompts]
 
-    def _coefficients(self, rewards: Floats, won: Bools) -> Floats:
-        chosen = FIXED[self.settings.coefficient](rewards, won)
-        return chosen if self.settings.keep is None else down_sample(chosen, rewards, self.settings.keep, won)
+
+def _rows_by_prompt(prompts: Sequence[int]) -> dict[int, list[int]]:
+    """Return the rows that each prompt has, in the order of the prompts' positions."""
+    rows: dict[int, list[int]] = {prompt: [] for prompt in sorted(set(prompts))}
+    for row, prompt in enumerate(prompts):
+        rows[prompt].append(row)
+    return rows

@@ -1,10 +1,13 @@
-"""Closing of an `OpenGroup`: its `ClosedGroup` with the coefficients, and the update of the estimates."""
+"""What every front end does with outcomes: it closes a group, learns from it, and learns from its whole batch."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from msgspec import structs
 
-from gvm_stream.allocator.open_group import OpenGroup
+from gvm_stream.allocator.monitoring.monitor import LateNorm, Monitor
+from gvm_stream.allocator.open_group import GroupState, OpenBatch, OpenGroup
 from gvm_stream.allocator.planner import Decision, GroupCoefficients, GroupPlanner
 from gvm_stream.allocator.prompts import Prompts
 from gvm_stream.allocator.stop_reasons import stop_reason
@@ -16,12 +19,17 @@ _BLANK = Member(rollout_id=0, index=0, reward=0.0, tokens=0, oldest_version=0, c
 
 
 def close_group(
-    decision: Decision, prompt: PromptId, planner: GroupPlanner, reason: str, cancel: tuple[tuple[int, int], ...]
+    decision: Decision,
+    prompt: PromptId,
+    planner: GroupPlanner,
+    reason: str = "",
+    cancel: tuple[tuple[int, int], ...] = (),
 ) -> ClosedGroup:
-    """Return the `ClosedGroup` that the learner trains on. It has no members if no rollout was scored. Without a
-    `reason`, it has that of `stop_reason`."""
+    """End a group, and return the `ClosedGroup` that the learner trains on. It has no members if no rollout was
+    scored. Without a `reason`, it has that of `stop_reason`."""
     group, exit = decision.group, decision.exit
     assert exit is not None
+    group.state = GroupState.CANCELLED if decision.dropped else GroupState.COMPLETE
     counted = group.counted()
     scored = [outcome for _, _, outcome in counted]
     rewards, is_success = _rewards(scored, planner), [outcome.accepted for outcome in scored]
@@ -108,3 +116,18 @@ def learn(group: OpenGroup, planner: GroupPlanner, prompts: Prompts, version: in
         prompts.retire(group.prompt, version)
         # When the prompt comes back, the policy has changed, so the new outcomes are judged by themselves.
         estimates.forget_evidence(group.prompt)
+
+
+def learn_from_batch(
+    batch: OpenBatch,
+    groups: Sequence[tuple[OpenGroup, ClosedGroup]],
+    planner: GroupPlanner,
+    monitor: Monitor,
+    late_norm: LateNorm = lambda _: None,
+) -> None:
+    """Give all groups of a committed batch to the monitor and to the planner."""
+    complete = [(group, closed) for group, closed in groups if group.state is GroupState.COMPLETE]
+    variances = monitor.observe_batch(batch, complete, late_norm)
+    monitor.observe_stops(groups)
+    planner.observe(batch, groups, variances)
+    planner.remember_rewards([(group, closed) for group, closed in groups if closed.members])

@@ -31,11 +31,11 @@ from gvm_stream.allocator.estimates.features import Features
 from gvm_stream.allocator.monitoring.logged import logged_metrics
 from gvm_stream.allocator.monitoring.reward_watch import RewardWatch
 from gvm_stream.allocator.online import OnlineAllocator
-from gvm_stream.allocator.outcome_check import check_arrays
+from gvm_stream.allocator.outcome_check import check_arrays, outcomes_of_arrays
 from gvm_stream.allocator.policies import Policy, PromptStats
 from gvm_stream.allocator.policies.apportionment import Plan, round_to_sum
 from gvm_stream.allocator.settings import Settings, policy_in_words, refuse_online_settings, warn_without_outcomes
-from gvm_stream.allocator.types import Disposition, PromptId, Scored, Unscorable, WorkItem
+from gvm_stream.allocator.types import Disposition, PromptId, WorkItem
 
 
 class Finished(NamedTuple):
@@ -210,25 +210,11 @@ class FixedGroups:
         self.commit()
         self._watch.observe(won[~np.isnan(rewards)])
         version, items = self._sampling.popleft()
-        unknown = [None] * len(items)
-        known = (unknown if one is None else one.astype(float).ravel().tolist() for one in (entropies, grad_sq_norms))
-        columns = (one.ravel().tolist() for one in (rewards.astype(float), tokens, won))
-        for item, reward, length, success, entropy, norm in zip(items, *columns, *known, strict=True):
-            allocator.tell(
-                item.rollout_id,
-                item.attempt,
-                Unscorable(reason="no reward", tokens=length, seconds=0.0)
-                if np.isnan(reward)
-                else Scored(
-                    reward=reward,
-                    tokens=length,
-                    seconds=0.0,
-                    oldest_version=version,
-                    entropy=entropy,
-                    success=success,
-                    grad_sq_norm=norm,
-                ),
-            )
+        outcomes = outcomes_of_arrays(
+            rewards, tokens, won, version=version, grad_sq_norms=grad_sq_norms, entropies=entropies
+        )
+        for item, outcome in zip(items, outcomes, strict=True):
+            allocator.tell(item.rollout_id, item.attempt, outcome)
         step = items[0].step
         closed = allocator.batch(step)
         assert closed is not None, "all rollouts of a planned step have been told"

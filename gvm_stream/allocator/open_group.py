@@ -31,6 +31,10 @@ class PlannedGroup(NamedTuple):
     """Curriculum weight at full strength. Only the replay of journals up to revision 4 uses it."""
 
 
+StoredPlan = tuple[int, int, float, tuple[float, float], bool, Any, float, float, TargetRule | None, float]
+"""The fields of a `PlannedGroup`. The planner decodes its stopping rule."""
+
+
 class Missing(msgspec.Struct, frozen=True, tag="missing"):
     """A rollout that ended without a verdict."""
 

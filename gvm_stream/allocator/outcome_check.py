@@ -1,4 +1,4 @@
-"""Checks for outcomes that the allocator cannot use."""
+"""Checks outcomes, and converts those that come as arrays or in other types than the allocator stores."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any, get_args
 import numpy as np
 from msgspec import structs
 
-from gvm_stream.allocator.arrays import Floats, Ints
+from gvm_stream.allocator.arrays import Bools, Floats, Ints
 from gvm_stream.allocator.types import Outcome, Scored, Unscorable
 
 NUMBERS = (float, int)
@@ -100,6 +100,38 @@ def check_arrays(
     for name, values in given.items():
         if not np.all(unscored | (np.isfinite(values) & (values >= 0))):
             raise ValueError(f"{name} must have a finite number of at least 0 for every scored rollout")
+
+
+def outcomes_of_arrays(
+    rewards: Floats,
+    tokens: Ints,
+    successes: Bools,
+    *,
+    version: int,
+    grad_sq_norms: Floats | None,
+    entropies: Floats | None = None,
+) -> list[Scored | Unscorable]:
+    """Return an outcome for each entry of arrays that have passed `check_arrays`."""
+
+    def numbers(values: Floats | None) -> list[Any]:
+        return [None] * rewards.size if values is None else values.astype(float).ravel().tolist()
+
+    columns = numbers(rewards), tokens.ravel().tolist(), successes.ravel().tolist()
+    rows = zip(*columns, numbers(grad_sq_norms), numbers(entropies), strict=True)
+    return [
+        Unscorable(reason="no reward", tokens=length, seconds=0.0)
+        if math.isnan(reward)
+        else Scored(
+            reward=reward,
+            tokens=length,
+            seconds=0.0,
+            oldest_version=version,
+            success=success,
+            grad_sq_norm=norm,
+            entropy=entropy,
+        )
+        for reward, length, success, norm, entropy in rows
+    ]
 
 
 def grad_sq_norm_problem(grad_sq_norm: float) -> str:

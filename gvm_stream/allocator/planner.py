@@ -214,7 +214,7 @@ class GroupPlanner(ABC):
             min_rollouts=s.min_rollouts,
             max_rollouts=s.max_rollouts,
             price_factor=1.0,
-            rng=rng or self._rng(0, 3),
+            rng=rng or self.rng(0, 3),
             group_cost=e.group_costs(prompts),
             entropy=e.entropies(prompts),
             step=step,
@@ -279,7 +279,8 @@ class GroupPlanner(ABC):
         """Take a measurement of `variance_calibration`. Only the adaptive rule needs one: with a leave-one-out
         baseline, errors of the squared norms mostly cancel."""
 
-    def _rng(self, step: int, purpose: int, earlier: int = 0) -> np.random.Generator:
+    def rng(self, step: int, purpose: int, earlier: int = 0) -> np.random.Generator:
+        """Return the random stream that a step has for one purpose, after `earlier` draws of its prompts."""
         key = self._seed, step, purpose
         return np.random.default_rng((*key, earlier) if earlier else key)
 

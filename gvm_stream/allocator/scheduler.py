@@ -15,7 +15,7 @@ import msgspec
 
 from gvm_stream.allocator.account import TokenAccount
 from gvm_stream.allocator.carry_over import carry_over
-from gvm_stream.allocator.closing import close_group, learn
+from gvm_stream.allocator.closing import close_group, learn, learn_from_batch
 from gvm_stream.allocator.ledger import Ledger
 from gvm_stream.allocator.monitoring.monitor import Monitor
 from gvm_stream.allocator.open_group import GroupState, OpenBatch, OpenGroup, PlannedGroup
@@ -154,8 +154,9 @@ class GroupScheduler:
         self, step: int, version: int, dispositions: dict[Disposition, list[int]], tokens: dict[int, int]
     ) -> None:
         """`dispositions` names every rollout of the batch once, and `tokens` has the tokens of each."""
-        self._measure(self.batches[step])
-        self._planner.remember_rewards([(self.groups[closed.group], closed) for closed in self.batch(step) or ()])
+        batch = self.batches[step]
+        groups = [(self.groups[number], self._closed[number]) for number in batch.groups]
+        learn_from_batch(batch, groups, self._planner, self._monitor, lambda rollout_id: self._pending[rollout_id][1])
         for disposition, rollout_ids in dispositions.items():
             for rollout_id in rollout_ids:
                 del self._pending[rollout_id]
@@ -266,7 +267,7 @@ class GroupScheduler:
         group, dropped = decision.group, decision.dropped
         running = tuple((item.rollout_id, item.attempt) for item in map(self._ledger.item, group.running()) if item)
         drain = self._settings.on_close == "drain"
-        group.state, group.stragglers = GroupState.CANCELLED if dropped else GroupState.COMPLETE, len(running)
+        group.stragglers = len(running)
         cancel = () if drain else running
         closed = close_group(decision, self.prompts.ids[group.prompt], self._planner, reason, cancel)
         if unused := closed.unused:
@@ -331,11 +332,3 @@ class GroupScheduler:
     def _forget(self, group: OpenGroup) -> None:
         del self.groups[group.number]
         self._busy[group.prompt] -= 1
-
-    def _measure(self, batch: OpenBatch) -> None:
-        """Give a batch to the monitor and to the planner."""
-        groups = [(self.groups[number], self._closed[number]) for number in batch.groups]
-        complete = [(group, closed) for group, closed in groups if group.state is GroupState.COMPLETE]
-        variances = self._monitor.observe_batch(batch, complete, lambda rollout_id: self._pending[rollout_id][1])
-        self._monitor.observe_stops(groups)
-        self._planner.observe(batch, groups, variances)

@@ -14,16 +14,13 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from gvm_stream.allocator.adaptive.rule import TargetRule
-from gvm_stream.allocator.open_group import OpenBatch, OpenGroup, PlannedGroup
+from gvm_stream.allocator.open_group import OpenBatch, OpenGroup, PlannedGroup, StoredPlan
 from gvm_stream.allocator.planner import Decision, GroupCoefficients, GroupPlanner, OpenWork
 from gvm_stream.allocator.prompts import Prompts
 from gvm_stream.allocator.types import Exit
 from gvm_stream.broker.evaluation_size import EvaluationSize
 from gvm_stream.reward_signal import GroupRewards
 
-StoredPlan = tuple[int, int, float, tuple[float, float], bool, Any, float, float, TargetRule | None, float]
-"""The fields of a `PlannedGroup`. The planner decodes its stopping rule."""
 Requests = list[tuple[int, int, frozenset[int]]]
 """As in `Prompts.requests`. They restore the position in the epoch."""
 

@@ -31,8 +31,7 @@ import numpy as np
 
 from gvm_stream.allocator import BatchAllocator, Rollouts
 from gvm_stream.allocator.arrays import Bools, Floats
-from gvm_stream.allocator.coefficients import FIXED
-from gvm_stream.allocator.published.coefficients import down_sample
+from gvm_stream.allocator.published.coefficients import of_planned_group
 from gvm_stream.dependencies.private_names import require_overridden
 from gvm_stream.integrations.checkpoints import load_state, save_state
 from gvm_stream.integrations.features import prompt_features
@@ -348,9 +347,7 @@ def advantages(
             continue
         rewards = scores[[rows[-1] for rows in rollouts.values()]]
         won = np.array([Run.won[group, number] for number in rollouts]) if Run.keys else settings.succeeded(rewards)
-        coefficients = FIXED[settings.coefficient](rewards, won)
-        if settings.keep is not None:
-            coefficients = down_sample(coefficients, rewards, settings.keep, won)
+        coefficients = of_planned_group(settings, rewards, won)
         own = Run.advantage_of.get(group, Run.weight_of[group] * len(rollouts) * coefficients)
         for rows, advantage in zip(rollouts.values(), own, strict=True):
             found[rows] = advantage

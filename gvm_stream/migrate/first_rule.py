@@ -132,7 +132,7 @@ class FirstAdaptivePlanner(SecondAdaptivePlanner):
         wanted = self.draw.candidates_for(self.feedback.prompts or self.settings.prompts_per_step)
         if not len(positions := np.array(prompts.next(wanted, version, busy, exclude), int)):
             return []
-        stats = self.prompt_stats(positions, version, self._rng(step, SELECTION_STREAM, len(exclude)), step)
+        stats = self.prompt_stats(positions, version, self.rng(step, SELECTION_STREAM, len(exclude)), step)
         (strata, shares), evidence = prompts.strata.of(positions), self.feedback.evidence(stats, self.estimates)
         rewards, slopes = self.recent_rewards.scale(()), self.feedback.model.slopes
         failure = next((reward for _, reward in sorted(self.recent_rewards.levels, key=itemgetter(0))), 0.0)
@@ -195,7 +195,7 @@ class FirstAdaptivePlanner(SecondAdaptivePlanner):
 
     def expect_gain(self, prompts: Prompts, version: int) -> None:
         if self.policy.curriculum and (size := len(prompts.ids)):
-            stats = self.prompt_stats(self._rng(0, 6).choice(size, min(size, PRIOR_SAMPLE), replace=False), version)
+            stats = self.prompt_stats(self.rng(0, 6).choice(size, min(size, PRIOR_SAMPLE), replace=False), version)
             self._gain.expect(stats, preferences := self._preferences(stats, prompts.strata.of(stats.prompts)[0]))
             weights = curriculum_weights(preferences, self._strength)
             self.draw.expect(weights / weights.max())

@@ -17,13 +17,13 @@ import msgspec
 from msgspec.structs import astuple, replace
 
 from gvm_stream.allocator.adaptive.planner import AdaptivePlanner
-from gvm_stream.allocator.open_group import OpenBatch, PlannedGroup
+from gvm_stream.allocator.open_group import OpenBatch, PlannedGroup, StoredPlan
 from gvm_stream.allocator.planner import GroupPlanner, OpenWork
 from gvm_stream.allocator.prompts import Prompts
 from gvm_stream.allocator.published.selection import Dapo
 from gvm_stream.allocator.statistics.reward_scale import RecentRewards, RewardFloor
 from gvm_stream.allocator.types import Scored
-from gvm_stream.broker.decisions import Decided, StoredPlan, planned_group
+from gvm_stream.broker.decisions import Decided, planned_group
 from gvm_stream.broker.evaluation import EvalRound
 from gvm_stream.broker.history.record import Record
 from gvm_stream.broker.journal import (

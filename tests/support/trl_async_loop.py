@@ -80,7 +80,7 @@ def test_the_asynchronous_loop_knows_its_rows_and_their_norms_after_a_resume(by_
     consumed = {"consumed_groups": [0, 2]} if "consumed_groups" in signature(Loop.__base__).parameters else {}
     allocator = looped([acc], settings, rows=rows, state=state, **consumed)[1]._allocator
     assert sorted(allocator.state_dict()["ids"]) == sorted(ids)
-    _, norms, total = allocator._estimates.totals(np.arange(4))
+    _, norms, total = allocator._core.estimates.totals(np.arange(4))
     assert total / norms == pytest.approx([(1 - np.exp(-1)) ** 2] * 4)
 
 

@@ -101,7 +101,7 @@ class AdaptivePlanner(GroupPlanner):
         positions = np.array(prompts.next(wanted, version, busy, exclude), int)
         if not len(positions):
             return []
-        rng = self._rng(step, SELECTION_STREAM, len(exclude))
+        rng = self.rng(step, SELECTION_STREAM, len(exclude))
         stats = self.prompt_stats(positions, version, rng, step)
         strata, shares = prompts.strata.of(positions)
 
@@ -346,7 +346,7 @@ class AdaptivePlanner(GroupPlanner):
         size = prompts.pool_size
         if not (self.policy.curriculum and size):
             return
-        sample = prompts.in_pool(self._rng(0, GAIN_STREAM).choice(size, min(size, PRIOR_SAMPLE), replace=False))
+        sample = prompts.in_pool(self.rng(0, GAIN_STREAM).choice(size, min(size, PRIOR_SAMPLE), replace=False))
         stats = self._without_odd_rewards(self.prompt_stats(sample, version))
         strata, _ = prompts.strata.of(sample)
         preferences = self._preferences(stats, strata)

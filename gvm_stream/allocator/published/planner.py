@@ -65,7 +65,7 @@ class PolicyPlanner(GroupPlanner):
         exclude: frozenset[int] = frozenset(),
     ) -> list[PlannedGroup]:
         def stats_of(positions: Ints, stream: int) -> PromptStats:
-            return self.prompt_stats(positions, version, self._rng(step, stream, len(exclude)), step)
+            return self.prompt_stats(positions, version, self.rng(step, stream, len(exclude)), step)
 
         count, budget = self.settings.prompts_per_step, self._usable_budget(self.settings.budget)
         request = SelectionRequest(prompts, count, budget, version, busy, stats_of, self.control_share, exclude)
@@ -85,7 +85,7 @@ class PolicyPlanner(GroupPlanner):
     ) -> list[PlannedGroup]:
         """Return the groups of the prompts of a step, in the same order. `budget`, if it is given, replaces that of the
         settings for each prompt. `selection` says how the prompts were drawn, after `earlier` others of the step."""
-        rng = self._rng(step, 0, earlier)
+        rng = self.rng(step, 0, earlier)
         stats = self.prompt_stats(np.array(prompts), version, rng, step)
         mean = max(self.control_rollouts, 2 if self.capabilities.curriculum else 1)
         share = self.control_share
@@ -137,7 +137,7 @@ class PolicyPlanner(GroupPlanner):
 
     def second_stage(self, prompts: list[int], pilot: tuple[Outcomes, ...], step: int, version: int) -> list[int]:
         """Return the numbers of further rollouts once the pilot of the whole step has ended."""
-        stats = self.prompt_stats(np.array(prompts), version, self._rng(step, 2), step)
+        stats = self.prompt_stats(np.array(prompts), version, self.rng(step, 2), step)
         rollouts = self.policy.second_stage(stats, pilot, self.settings.budget)
         assert rollouts is not None, "two_stage says that the policy has one"
         return [int(n) for n in rollouts]
@@ -176,7 +176,7 @@ class PolicyPlanner(GroupPlanner):
 
     def _size_candidates(self, prompts: Ints) -> None:
         if self.capabilities.draws_prompts:
-            self.selector.expect(self.prompt_stats(self._rng(0, 6).permutation(prompts)[:PRIOR_SAMPLE], 0))
+            self.selector.expect(self.prompt_stats(self.rng(0, 6).permutation(prompts)[:PRIOR_SAMPLE], 0))
 
     # --- open groups: rounds, pilots, refills and further draws ---
 

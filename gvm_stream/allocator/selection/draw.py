@@ -14,6 +14,8 @@ from gvm_stream.allocator.selection.states import STATES
 
 SELECTION_STREAM = 1
 """Number of a batch's random stream for selecting its prompts."""
+CALL_STREAM = 5
+"""The same for a call of `BatchAllocator.select`."""
 MIN_CANDIDATES = 8
 """Minimum number of candidates per step, because sampling probabilities are computed relative to the other
 candidates."""

@@ -67,7 +67,7 @@ def test_a_loop_may_give_its_evaluation_before_any_prompt():
     allocator = BatchAllocator(Settings(policy="elimination"), seed=0)
     allocator.expect(5, 95)
     allocator.sizes(["new"])
-    assert allocator._planner.prompt_stats(np.array([0]), 0).posterior.mean() == pytest.approx([0.06], abs=0.02)
+    assert allocator._core.planner.prompt_stats(np.array([0]), 0).posterior.mean() == pytest.approx([0.06], abs=0.02)
 
 
 @pytest.mark.parametrize("successes", [-1, float("nan"), "3", None])
