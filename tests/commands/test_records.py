@@ -49,6 +49,11 @@ def test_another_model_with_lengths_is_shown_as_a_table(simulate) -> None:
     assert float(oracle) == pytest.approx(55.5 / 10.5, rel=0.05)
 
 
+def test_the_adaptive_rule_is_replayed_in_its_planned_design(simulate) -> None:
+    lines = simulate(records().encode(), "--json", "--policies=adaptive/planned").splitlines()
+    assert json.loads(lines[1])["signal_over_uniform"]["8"] > 1.1
+
+
 def test_files_as_people_save_them_give_the_same(simulate) -> None:
     text = records()
     forms = text.encode(), gzip.compress(text.encode("utf-8-sig")), text.replace("\n", "\r\n\r\n").encode("utf-16")
@@ -63,7 +68,10 @@ def test_files_as_people_save_them_give_the_same(simulate) -> None:
         (b'{"prompt": "1+1"}', [], "missing required field `visits`"),
         (gzip.compress(records().encode(), mtime=0)[:300], [], "cannot be read"),
         (None, ["--model=c"], "expected one of 'a', '[b]'"),
-        (None, ["--drift=0.1"], "--drift is for the made-up world"),
+        (None, ["--drift=0.1"], "unknown argument '--drift=0.1'"),
+        (None, ["--prompts=0"], "--prompts = 0 must be at least 1"),
+        (None, ["--per-prompt=nan"], "--per-prompt = nan must be from 1 to 1000"),
+        (None, ["--allocation.steps=3"], "'allocation.steps' cannot be set here"),
         (None, ["--policies=dapo"], "planned designs only"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",

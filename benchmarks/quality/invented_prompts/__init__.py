@@ -1,0 +1,1 @@
+"""Allocation policies on invented prompts, whose true gradients are known."""
