@@ -117,6 +117,8 @@ class GroupPlanner(ABC):
         self._seed = seed
         self.control_share = settings.shadow_uniform
         """Share of the groups that are controls on uniformly drawn prompts."""
+        if self.capabilities.curriculum:  # half of the controls are drawn uniformly, half among the selected prompts
+            self.control_share *= 0.5 if settings.max_rollouts > 1 else 0.0
         self.control_rollouts = settings.control_rollouts
         self.decider: Decider = self
         """Where the scheduler gets its decisions. A journal takes this place to record or to repeat them."""

@@ -85,8 +85,6 @@ class AdaptivePlanner(GroupPlanner):
         self._baseline_in_words = PASS_OR_FAIL
         if self.capabilities.picks_prompts:
             warnings.warn(f"policy {settings.policy!r} draws its prompts: `select` has no effect", stacklevel=4)
-        if self.policy.curriculum:  # half of the controls are drawn uniformly, half among the selected prompts
-            self.control_share *= 0.5 if settings.max_rollouts > 1 else 0.0
 
     def plan_batch(
         self,

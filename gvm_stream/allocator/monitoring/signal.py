@@ -31,10 +31,6 @@ class SignalMeter(msgspec.Struct):
     sums: list[float] = msgspec.field(default_factory=lambda: [0.0] * 4)
     products: list[float] = msgspec.field(default_factory=lambda: [0.0] * 16)
 
-    def observe(self, group: ClosedGroup, sampling_prob: float, *, graded: bool = False) -> None:
-        """Add a group, of a run in which only control groups can be used. Half of them are drawn uniformly."""
-        self.observe_batch([(group, sampling_prob, 0.0)], graded=graded)
-
     def observe_batch(
         self, groups: Iterable[tuple[ClosedGroup, float, float]], *, graded: bool, uniform: float = 0
     ) -> None:

@@ -51,8 +51,6 @@ class PolicyPlanner(GroupPlanner):
         """The `threshold` of `RewardScale.has_signal`. A caller whose baseline is the estimated pass rate sets it."""
         if settings.capabilities.is_control:
             self.control_share = 0.0
-        if self.capabilities.curriculum:  # half of them are drawn uniformly, half among the selected prompts
-            self.control_share *= 0.5 if settings.max_rollouts > 1 else 0.0
 
     # --- plans ---
 
