@@ -41,7 +41,7 @@ def sensitivity(*, pass_rate: Floats, norm_ratio: Floats) -> Floats:
     """Return the effect [B] of an error of the pass rate on the gradient's standard deviation, relative to that with
     equal norms, and at most 1."""
     mean_sq_norm = 1 - (1 - norm_ratio) * pass_rate  # in the unit of a failure's
-    return np.minimum(np.sqrt(norm_ratio) / mean_sq_norm, 1)
+    return np.asarray(np.minimum(np.sqrt(norm_ratio) / mean_sq_norm, 1))
 
 
 class PriorBaseline(msgspec.Struct, frozen=True):

@@ -256,7 +256,7 @@ class AdaptivePlanner(GroupPlanner):
             cost=stats.cost,
             prompt_cost=self._prompt_costs(stats),
             prior_strength=np.array([prompt.a + prompt.b for prompt in evidence]),
-            prior_share=has_verdicts * self._share_of_gap(stats, levels),
+            prior_share=np.where(has_verdicts, self._share_of_gap(stats, levels), 0.0),
             sensitivity=sensitivity(pass_rate=stats.posterior.mean(), norm_ratio=norm_ratios(stats)),
             preference=self._preferences(self._without_odd_rewards(stats), strata),
             strength=self._strength,
