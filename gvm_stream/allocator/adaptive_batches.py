@@ -9,7 +9,7 @@ import msgspec
 import numpy as np
 
 from gvm_stream.allocator.adaptive.exact_total import resized, with_total
-from gvm_stream.allocator.adaptive.planner import AdaptivePlanner
+from gvm_stream.allocator.adaptive.planner import AdaptivePlanner, Draw
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.closing import close_group, learn, learn_from_batch
 from gvm_stream.allocator.monitoring.monitor import Monitor
@@ -46,34 +46,31 @@ class AdaptiveBatches:
             return self._thin(asked, version)
         rng = self._begin_draw(version)
         order = rng.permutation(len(asked))  # the first ones become control groups
-        stats, chosen = self._planner.prompt_stats(asked[order], version, rng), []
+        stats, strata = self._planner.prompt_stats(asked[order], version, rng), strata[order]
 
         def draw(odds: Floats, _: int, control_share: float) -> Selection:
-            chosen.append(
-                self._planner.draw_by_odds(
-                    stats, odds, count=count, control_share=control_share, strata=strata[order], shares=None
-                )
+            return self._planner.draw_by_odds(
+                stats, odds, count=count, control_share=control_share, strata=strata, shares=None
             )
-            return chosen[0]
 
-        self._keep(self._planner.plan_groups(stats, strata[order], draw))
-        return np.sort(order[chosen[0].indices])
+        return np.sort(order[self._plan_and_keep(stats, strata, draw)])
 
     def _thin(self, asked: Ints, version: int) -> Ints:
         """Return the indices of the candidates that are drawn, each with its own probability."""
-        stats, chosen = self._among_recent(asked, version, self._begin_draw(version)), []
+        stats = self._among_recent(asked, version, self._begin_draw(version))
 
         def draw(odds: Floats, _: int, control_share: float) -> Selection:
-            probs, (as_control, as_usual) = odds / odds.max(), stats.rng.random((2, len(asked)))
+            probs = odds / odds.max()
+            as_control, as_usual = stats.rng.random((2, len(asked)))
             controls = np.flatnonzero(as_control < control_share * probs.mean())
             others = np.setdiff1d(np.flatnonzero(as_usual < probs[: len(asked)]), controls)
-            chosen.append(indices := np.concatenate([controls, others]))
-            found = Selection(indices, probs[indices] / probs.mean(), np.ones(len(indices)), len(controls))
-            self._planner.count_skipped(found, stats, len(asked))
-            return found
+            indices = np.concatenate([controls, others])
+            sampling_probs = probs[indices] / probs.mean()
+            drawn = Selection(indices, sampling_probs, weights=np.ones(len(indices)), controls=len(controls))
+            self._planner.count_skipped(drawn, stats, offered=len(asked))
+            return drawn
 
-        self._keep(self._planner.plan_groups(stats, np.zeros(len(stats.prompts), np.int64), draw))
-        return np.sort(chosen[0])
+        return np.sort(self._plan_and_keep(stats, np.zeros(len(stats.prompts), np.int64), draw))
 
     def sizes(self, asked: Sequence[int], total: int | None, version: int) -> Ints:
         plans, settings = self._plans_of(asked, version), self._planner.settings
@@ -92,9 +89,8 @@ class AdaptiveBatches:
             for index, outcome in enumerate(outcomes):
                 group.record(index, outcome if isinstance(outcome, Scored) else None)
                 group.tokens += outcome.tokens
-            ended.append(
-                (group, close_group(Decision(group, exit="all_ended"), self._prompts.ids[plan.prompt], planner))
-            )
+            closed = close_group(Decision(group, exit="all_ended"), self._prompts.ids[plan.prompt], planner)
+            ended.append((group, closed))
             learn(group, planner, self._prompts, version)
             self._plans.pop(plan.prompt, None)
         to_train = planner.for_training(tuple(closed for _, closed in ended))
@@ -131,8 +127,16 @@ class AdaptiveBatches:
         self._expected_at, self._draws = now, self._draws + 1
         return self._planner.rng(self._draws, CALL_STREAM)
 
-    def _keep(self, plans: Sequence[PlannedGroup]) -> None:
-        self._plans |= {plan.prompt: plan for plan in plans}
+    def _plan_and_keep(self, stats: PromptStats, strata: Ints, draw: Draw) -> Ints:
+        """Keep the plans of the candidates that `draw` takes, and return their indices."""
+        selections = []
+
+        def noting_draw(odds: Floats, count: int, control_share: float) -> Selection:
+            selections.append(draw(odds, count, control_share))
+            return selections[0]
+
+        self._plans |= {plan.prompt: plan for plan in self._planner.plan_groups(stats, strata, noting_draw)}
+        return selections[0].indices
 
     def _among_recent(self, asked: Ints, version: int, rng: np.random.Generator) -> PromptStats:
         """Return the estimates of these prompts, followed by those of recent others."""
