@@ -22,6 +22,7 @@ from msgspec import inspect as types
 from gvm_stream.allocator.policies import POLICIES
 from gvm_stream.config import Config
 from gvm_stream.config.dotted_keys import OF_NEW_RUN, implied_keys
+from gvm_stream.config.printing import meanings_of
 from gvm_stream.config.sizes import BATCH_ROLLOUTS, LARGEST
 from gvm_stream.estimators.advantages import ADVANTAGES
 from gvm_stream.estimators.demonstrations import DEMONSTRATIONS
@@ -378,10 +379,6 @@ def default_of(field: types.Field, key: str) -> str:
     return "required" if field.required else "not set" if default is None else f"`{toml(default)}`"
 
 
-def key_meaning(field: types.Field) -> str:
-    return (getattr(field.type, "extra_json_schema", None) or {}).get("description", "")
-
-
 def table(fields: list[types.Field], prefix: str, meanings: Mapping[str, str]) -> str:
     rows = ["| key | default | meaning |", "|---|---|---|"]
     for field in fields:
@@ -395,10 +392,10 @@ def table(fields: list[types.Field], prefix: str, meanings: Mapping[str, str]) -
     return "\n".join(rows)
 
 
-def sections(struct: types.StructType, name: str = "") -> Iterator[tuple[str, list[types.Field]]]:
-    """Yield the name and the keys of a section, and those of the sections in it."""
+def sections(struct: types.StructType, name: str = "") -> Iterator[tuple[str, list[types.Field], dict[str, str]]]:
+    """Yield the name, the keys and their meanings of a section, and those of the sections in it."""
     if keys := [field for field in struct.fields if not isinstance(bare(field.type), types.StructType)]:
-        yield name, keys
+        yield name, keys, meanings_of(struct.cls)
     for field in struct.fields:
         kind, inner = bare(field.type), f"{name}.{field.name}".lstrip(".")
         if isinstance(kind, types.DictType):
@@ -408,12 +405,12 @@ def sections(struct: types.StructType, name: str = "") -> Iterator[tuple[str, li
 
 
 def keys() -> Iterator[str]:
-    for name, fields in sections(types.type_info(Config)):
+    for name, fields, meanings in sections(types.type_info(Config)):
         rare = RARE_KEYS.get(name, "").split()
         usual = [field for field in fields if field.name not in rare and rare != ["*"]]
         yield f"## [{name}]"
         if usual:
-            yield table(usual, f"{name}.", {field.name: key_meaning(field) for field in usual})
+            yield table(usual, f"{name}.", meanings)
         yield listed("Further keys" if usual else "Keys", (field.name for field in fields if field not in usual))
 
 

@@ -101,5 +101,6 @@ def own_keys(values: Mapping[str, Any]) -> dict[str, Any]:
 
 def entry_type(hint: Any) -> type[msgspec.Struct] | None:  # noqa: ANN401
     """Return the type of the sections in a table of sections by name, or None for every other type."""
-    found = (*get_args(getattr(hint, "__origin__", hint) if hasattr(hint, "__metadata__") else hint), None, None)[1]
+    arguments = get_args(hint)
+    found = arguments[1] if len(arguments) > 1 else None
     return found if isinstance(found, type) and issubclass(found, msgspec.Struct) else None

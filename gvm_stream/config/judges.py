@@ -15,28 +15,24 @@ OPENAI_KEY = "OPENAI_API_KEY"
 
 
 class JudgeSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    url: Annotated[str, Meta(description="Base URL of a chat API of OpenAI's form, usually ending with /v1.")] = ""
-    model: Annotated[str, Meta(description="Name of the judge's model there.")] = ""
-    rubric: Annotated[str, Meta(description="What makes a response good, in words.")] = ""
-    mode: Annotated[
-        Literal["score", "rank"],
-        Meta(
-            description="`score`: a call for each response. `rank`: a call for each group, of which the order counts."
-        ),
-    ] = "score"
-    api_key_env: Annotated[
-        str,
-        Meta(description="Environment variable with the API key. Empty: OPENAI_API_KEY for OpenAI's API, else no key."),
-    ] = ""
-    options: Annotated[
-        dict[str, Any], Meta(description="Further fields of a request, such as temperature or max_completion_tokens.")
-    ] = {}
-    timeout_s: Annotated[float, Meta(gt=0, description="Time limit of one request, in seconds.")] = 45.0
-    retries: Annotated[int, Meta(ge=0, le=100, description="Number of further requests after a failed one.")] = 4
-    token_cost: Annotated[
-        float,
-        Meta(ge=0, description="What a token of the judge costs, in generated ones. The allocator plans with it."),
-    ] = 0.1
+    url: str = ""
+    """Base URL of a chat API of OpenAI's form, usually ending with /v1."""
+    model: str = ""
+    """Name of the judge's model there."""
+    rubric: str = ""
+    """What makes a response good, in words."""
+    mode: Literal["score", "rank"] = "score"
+    """`score`: a call for each response. `rank`: a call for each group, of which the order counts."""
+    api_key_env: str = ""
+    """Environment variable with the API key. Empty: OPENAI_API_KEY for OpenAI's API, else no key."""
+    options: dict[str, Any] = {}
+    """Further fields of a request, such as temperature or max_completion_tokens."""
+    timeout_s: Annotated[float, Meta(gt=0)] = 45.0
+    """Time limit of one request, in seconds."""
+    retries: Annotated[int, Meta(ge=0, le=100)] = 4
+    """Number of further requests after a failed one."""
+    token_cost: Annotated[float, Meta(ge=0)] = 0.1
+    """What a token of the judge costs, in generated ones. The allocator plans with it."""
 
     @property
     def total_s(self) -> float:
@@ -45,32 +41,17 @@ class JudgeSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 
 
 class RewardModelSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    paths: Annotated[
-        dict[str, float], Meta(description="Folders or hub names of sequence classifiers, with their weights.")
-    ] = {}
-    label: Annotated[
-        str,
-        Meta(
-            description="Class whose probability is the reward. Empty: the second of two. A model with one output "
-            "gives its logit."
-        ),
-    ] = ""
-    device: Annotated[
-        str,
-        Meta(
-            pattern=r"^(cpu|cuda(:\d+)?)$",
-            description="`cpu`; `cuda`, beside each producer's engine; or `cuda:N`, a GPU of their own.",
-        ),
-    ] = "cpu"
-    batch_tokens: Annotated[int, Meta(ge=1, description="Largest number of tokens in a pass, with padding.")] = 4096
-    format: Annotated[
-        Literal["auto", "chat", "pair", "text", "response", "trl"],
-        Meta(
-            description="What a model reads: prompt and response in its `chat` template, as a `pair` or as one `text`; "
-            "or the `response` alone. `auto` goes by the model. `trl`: TRL's tokens, and without a label its first "
-            "logit."
-        ),
-    ] = "auto"
+    paths: dict[str, float] = {}
+    """Folders or hub names of sequence classifiers, with their weights."""
+    label: str = ""
+    """Class whose probability is the reward. Empty: the second of two. A model with one output gives its logit."""
+    device: Annotated[str, Meta(pattern=r"^(cpu|cuda(:\d+)?)$")] = "cpu"
+    """`cpu`; `cuda`, beside each producer's engine; or `cuda:N`, a GPU of their own."""
+    batch_tokens: Annotated[int, Meta(ge=1)] = 4096
+    """Largest number of tokens in a pass, with padding."""
+    format: Literal["auto", "chat", "pair", "text", "response", "trl"] = "auto"
+    """What a model reads: prompt and response in its `chat` template, as a `pair` or as one `text`; or the `response`
+    alone. `auto` goes by the model. `trl`: TRL's tokens, and without a label its first logit."""
 
 
 def is_openai(url: str) -> bool:

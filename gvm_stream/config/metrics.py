@@ -12,21 +12,11 @@ TrackerName = Literal["tensorboard", "wandb", "trackio"]
 
 
 class MetricsSection(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    host: Annotated[str, Meta(description="Network interface of the Prometheus endpoints.")] = "127.0.0.1"
-    port: Annotated[
-        int,
-        Meta(
-            ge=0,
-            le=65000,
-            description="First port tried for the Prometheus endpoint. Each process takes the next free one. 0 means "
-            "no endpoints.",
-        ),
-    ] = 9400
-    trackers: Annotated[
-        tuple[TrackerName, ...],
-        Meta(
-            description="Experiment trackers that also get the metrics of allocator and learner after every batch: "
-            "tensorboard, wandb, trackio. Each needs the extra of its name. W&B follows your own mode "
-            "(WANDB_MODE); without a login or a server it writes offline."
-        ),
-    ] = ()
+    host: str = "127.0.0.1"
+    """Network interface of the Prometheus endpoints."""
+    port: Annotated[int, Meta(ge=0, le=65000)] = 9400
+    """First port tried for the Prometheus endpoint. Each process takes the next free one. 0 means no endpoints."""
+    trackers: tuple[TrackerName, ...] = ()
+    """Experiment trackers that also get the metrics of allocator and learner after every batch: tensorboard, wandb,
+    trackio. Each needs the extra of its name. W&B follows your own mode (WANDB_MODE); without a login or a server it
+    writes offline."""

@@ -12,30 +12,17 @@ from gvm_stream.models.quantization import Quantization, stored_quantization
 
 
 class ModelSection(Section, frozen=True, dict=True, kw_only=True, forbid_unknown_fields=True):
-    path: Annotated[
-        str,
-        Meta(
-            min_length=1,
-            description="Checkpoint folder or hub name of a causal language model, or of an adapter for one.",
-        ),
-    ]
-    dtype: Annotated[
-        Literal["auto", "float32", "bfloat16", "float16"],
-        Meta(
-            description="Data type in which producers and learner compute. The learner keeps its own weights in "
-            "float32. auto: bfloat16 if the learner runs on GPUs of compute capability 8.0 or more; from 7.0, as "
-            "on a T4, float16 with a loss scale, unless the model is known to overflow in it; else float32. "
-            "Processes on other hosts follow the learner."
-        ),
-    ] = "auto"
-    revision: Annotated[str, Meta(description="Commit, tag or branch of a hub model. Empty: its main branch.")] = ""
-    quantization: Annotated[
-        Quantization,
-        Meta(
-            description="4-bit format of bitsandbytes for the frozen linear layers under a LoRA adapter (QLoRA). "
-            "-double also quantises their scales. Empty: as the checkpoint has them."
-        ),
-    ] = ""
+    path: Annotated[str, Meta(min_length=1)]
+    """Checkpoint folder or hub name of a causal language model, or of an adapter for one."""
+    dtype: Literal["auto", "float32", "bfloat16", "float16"] = "auto"
+    """Data type in which producers and learner compute. The learner keeps its own weights in float32. auto: bfloat16 if
+    the learner runs on GPUs of compute capability 8.0 or more; from 7.0, as on a T4, float16 with a loss scale, unless
+    the model is known to overflow in it; else float32. Processes on other hosts follow the learner."""
+    revision: str = ""
+    """Commit, tag or branch of a hub model. Empty: its main branch."""
+    quantization: Quantization = ""
+    """4-bit format of bitsandbytes for the frozen linear layers under a LoRA adapter (QLoRA). -double also quantises
+    their scales. Empty: as the checkpoint has them."""
 
     @property
     def source(self) -> str:

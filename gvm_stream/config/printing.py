@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import ast
+import inspect
 import math
 from collections.abc import Mapping
+from functools import cache
+from itertools import pairwise
 from typing import Any, get_type_hints
 
 import msgspec
@@ -28,8 +32,22 @@ def documented(config: Config, origins: Mapping[str, str] | None = None) -> str:
     return "\n".join(lines).lstrip("\n") + "\n"
 
 
+@cache
+def meanings_of(section: type[msgspec.Struct]) -> dict[str, str]:
+    """Return the docstring of each key of a section, in one line. Python keeps these only in the source."""
+    found = {}
+    for kind in (kind for kind in reversed(section.__mro__) if kind.__module__.startswith("gvm_stream.")):
+        definition: Any = ast.parse(inspect.getsource(kind)).body[0]
+        for pair in pairwise(definition.body):
+            match pair:
+                case ast.AnnAssign(ast.Name(name)), ast.Expr(ast.Constant(str(docstring))):
+                    found[name] = " ".join(docstring.split())
+    return found
+
+
 def _document(section: Any, name: str, lines: list[str], origins: Mapping[str, str]) -> None:  # noqa: ANN401
-    hints = get_type_hints(type(section), include_extras=True)
+    hints = get_type_hints(type(section))
+    meanings = meanings_of(type(section))
     inside: list[tuple[str, Any]] = []
     if name:
         lines += ["", f"[{name}]"]
@@ -40,8 +58,7 @@ def _document(section: Any, name: str, lines: list[str], origins: Mapping[str, s
             inner = f"{name}.{field.name}".lstrip(".")
             inside += [(f"{inner}.{entry}", one) for entry, one in entries.items()] or [(inner, value)]
             continue
-        (meta,) = getattr(hints[field.name], "__metadata__", (None,))
-        lines.append(f"# {meta.description}" if meta is not None and meta.description else "#")
+        lines.append(f"# {meanings[field.name]}")
         key = f"{name}.{field.name}"
         for one in [key, *(f"{key}.{option}" for option in value)] if isinstance(value, dict) else [key]:
             if (origin := origins.get(one, "default")) != "default":

@@ -24,39 +24,23 @@ def max_kept(top_k: int) -> int:
 
 
 class SamplingSection(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    temperature: Annotated[float, Meta(gt=0, description="Sampling temperature.")] = 1.0
-    max_tokens: Annotated[int, Meta(ge=1, description="Largest length of a response, in tokens.")] = 512
-    top_p: Annotated[
-        float, Meta(gt=0, le=1, description="Sample from the likeliest tokens with this total probability.")
-    ] = 1.0
-    top_k: Annotated[
-        int,
-        Meta(
-            ge=0,
-            le=MAX_TOP_K,
-            description=f"Sample from this number of likeliest tokens. 0: all, or {DEFAULT_TOP_K} with top_p or min_p. "
-            "The kept tokens travel with the rollout, and the learner normalises over them.",
-        ),
-    ] = 0
-    min_p: Annotated[
-        float,
-        Meta(
-            ge=0,
-            lt=1,
-            description="Sample from the tokens that have at least this share of the highest probability. As in vLLM, "
-            "min_p is applied first, then top_k, then top_p.",
-        ),
-    ] = 0.0
-    stop: Annotated[
-        tuple[StopString, ...] | StopString,
-        Meta(
-            description="Strings that end a response as an end token does, in training and evaluations. The token that "
-            "completes one is the last that is trained on."
-        ),
-    ] = ()
-    include_stop: Annotated[
-        bool, Meta(description="Whether the text that the reward gets ends with the stop string, and not before it.")
-    ] = False
+    temperature: Annotated[float, Meta(gt=0)] = 1.0
+    """Sampling temperature."""
+    max_tokens: Annotated[int, Meta(ge=1)] = 512
+    """Largest length of a response, in tokens."""
+    top_p: Annotated[float, Meta(gt=0, le=1)] = 1.0
+    """Sample from the likeliest tokens with this total probability."""
+    top_k: Annotated[int, Meta(ge=0, le=MAX_TOP_K)] = 0
+    """Sample from this number of likeliest tokens. 0: all, or 256 with top_p or min_p. The kept tokens travel with the
+    rollout, and the learner normalises over them."""
+    min_p: Annotated[float, Meta(ge=0, lt=1)] = 0.0
+    """Sample from the tokens that have at least this share of the highest probability. As in vLLM, min_p is applied
+    first, then top_k, then top_p."""
+    stop: tuple[StopString, ...] | StopString = ()
+    """Strings that end a response as an end token does, in training and evaluations. The token that completes one is
+    the last that is trained on."""
+    include_stop: bool = False
+    """Whether the text that the reward gets ends with the stop string, and not before it."""
 
     @property
     def stops(self) -> tuple[str, ...]:

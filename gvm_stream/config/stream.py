@@ -13,63 +13,29 @@ REPORT_BYTES = 4 << 20
 
 
 class StreamSection(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    address: Annotated[
-        str,
-        Meta(
-            description="Address at which the allocator listens and to which the other processes connect, "
-            "tcp://HOST:PORT."
-        ),
-    ] = "tcp://127.0.0.1:5710"
-    weights_address: Annotated[
-        str,
-        Meta(
-            description="Address at which the learner serves its weights to producers on hosts that do not see its "
-            "files, tcp://HOST:PORT. Empty: the learner does not serve them."
-        ),
-    ] = ""
-    nccl_address: Annotated[
-        str,
-        Meta(
-            description="Address at which the learner listens for producers that take its weights from GPU to GPU, "
-            "tcp://HOST:PORT, where HOST is the name by which the producers reach it. Empty: the learner does not "
-            "listen. The transfers use further ports of HOST."
-        ),
-    ] = ""
-    keys: Annotated[
-        str,
-        Meta(
-            description="Folder with the keys of this process, as `gvm-stream keys create` makes it. If empty, "
-            "the user's own keys are created and used, so only processes with the same user and home can join."
-        ),
-    ] = ""
-    allow_plaintext: Annotated[
-        bool,
-        Meta(
-            description="Use no keys if `stream.keys` is empty: nothing is encrypted, and whoever reaches the address "
-            "can join. All processes of the run need it."
-        ),
-    ] = False
-    heartbeat_s: Annotated[float, Meta(gt=0, description="Interval between heartbeats, in seconds.")] = 1.0
-    silence_s: Annotated[
-        float,
-        Meta(
-            gt=0,
-            description="Time in seconds after which a producer or an allocator that sends nothing is considered dead.",
-        ),
-    ] = 15.0
-    progress_s: Annotated[
-        float,
-        Meta(
-            gt=0,
-            description="Time in seconds after which a rollout without a new token, or a run without any progress, "
-            "has failed.",
-        ),
-    ] = 300.0
-    spool: Annotated[
-        bool,
-        Meta(
-            description="Write every change of the run's state to a database in the run directory, so that the run "
-            "survives the death of its allocator. Without it, the run ends if the allocator dies."
-        ),
-    ] = True
-    max_message_mib: Annotated[int, Meta(ge=1, description="Largest message accepted, in MiB.")] = 256
+    address: str = "tcp://127.0.0.1:5710"
+    """Address at which the allocator listens and to which the other processes connect, tcp://HOST:PORT."""
+    weights_address: str = ""
+    """Address at which the learner serves its weights to producers on hosts that do not see its files, tcp://HOST:PORT.
+    Empty: the learner does not serve them."""
+    nccl_address: str = ""
+    """Address at which the learner listens for producers that take its weights from GPU to GPU, tcp://HOST:PORT, where
+    HOST is the name by which the producers reach it. Empty: the learner does not listen. The transfers use further
+    ports of HOST."""
+    keys: str = ""
+    """Folder with the keys of this process, as `gvm-stream keys create` makes it. If empty, the user's own keys are
+    created and used, so only processes with the same user and home can join."""
+    allow_plaintext: bool = False
+    """Use no keys if `stream.keys` is empty: nothing is encrypted, and whoever reaches the address can join. All
+    processes of the run need it."""
+    heartbeat_s: Annotated[float, Meta(gt=0)] = 1.0
+    """Interval between heartbeats, in seconds."""
+    silence_s: Annotated[float, Meta(gt=0)] = 15.0
+    """Time in seconds after which a producer or an allocator that sends nothing is considered dead."""
+    progress_s: Annotated[float, Meta(gt=0)] = 300.0
+    """Time in seconds after which a rollout without a new token, or a run without any progress, has failed."""
+    spool: bool = True
+    """Write every change of the run's state to a database in the run directory, so that the run survives the death of
+    its allocator. Without it, the run ends if the allocator dies."""
+    max_message_mib: Annotated[int, Meta(ge=1)] = 256
+    """Largest message accepted, in MiB."""

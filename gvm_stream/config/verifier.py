@@ -21,197 +21,110 @@ VerifierKind = Literal[
 
 
 class NumericSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    tolerance: Annotated[
-        float,
-        Meta(
-            ge=0,
-            description="Largest relative error of a right answer. A gold answer that is an integer without an "
-            "exponent must be met exactly, unless this is above its default.",
-        ),
-    ] = 1e-6
-    significant_digits: Annotated[
-        int,
-        Meta(
-            ge=0,
-            description="An answer is also right if it equals the gold answer after rounding to this number of "
-            "significant digits. 0 means off.",
-        ),
-    ] = 0
+    tolerance: Annotated[float, Meta(ge=0)] = 1e-6
+    """Largest relative error of a right answer. A gold answer that is an integer without an exponent must be met
+    exactly, unless this is above its default."""
+    significant_digits: Annotated[int, Meta(ge=0)] = 0
+    """An answer is also right if it equals the gold answer after rounding to this number of significant digits. 0 means
+    off."""
 
 
 class MathSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    percent_sign_optional: Annotated[bool, Meta(description="Accept 45 for the gold answer 45 %.")] = True
-    unit_optional: Annotated[bool, Meta(description="Ignore a unit in the answer if the gold answer has none.")] = True
-    gold_precision: Annotated[
-        bool,
-        Meta(description="Accept 200/3 for the gold answer 66.7: a decimal gold answer is compared to its last digit."),
-    ] = True
-    first_box: Annotated[
-        bool, Meta(description="If a response has several different boxes, use the first one instead of the last.")
-    ] = False
-    inside_reasoning: Annotated[
-        bool, Meta(description="Accept an answer inside a reasoning section if none follows the section.")
-    ] = False
+    percent_sign_optional: bool = True
+    """Accept 45 for the gold answer 45 %."""
+    unit_optional: bool = True
+    """Ignore a unit in the answer if the gold answer has none."""
+    gold_precision: bool = True
+    """Accept 200/3 for the gold answer 66.7: a decimal gold answer is compared to its last digit."""
+    first_box: bool = False
+    """If a response has several different boxes, use the first one instead of the last."""
+    inside_reasoning: bool = False
+    """Accept an answer inside a reasoning section if none follows the section."""
 
 
 class PatternSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    answer: Annotated[
-        str,
-        Meta(
-            description="`regex`: regular expression whose last match in the response has the answer, in group 1 if "
-            "there is one and as the whole match otherwise."
-        ),
-    ] = ""
-    format: Annotated[
-        str,
-        Meta(
-            description="`format`: regular expression that must match the whole response for a reward of 1, whatever "
-            "the answer is."
-        ),
-    ] = ""
+    answer: str = ""
+    """`regex`: regular expression whose last match in the response has the answer, in group 1 if there is one and as
+    the whole match otherwise."""
+    format: str = ""
+    """`format`: regular expression that must match the whole response for a reward of 1, whatever the answer is."""
 
 
 class HttpSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    url: Annotated[
-        str,
-        Meta(
-            description="URL of the reward service, which gets a POST request with JSON (prompt id, response, answer)."
-        ),
-    ] = ""
-    api_key_env: Annotated[
-        str, Meta(description="Environment variable with a token, which is sent as `Authorization: Bearer`.")
-    ] = ""
-    timeout_s: Annotated[float, Meta(gt=0, description="Time limit of one request, in seconds.")] = 5.0
-    retries: Annotated[
-        int, Meta(ge=0, description="Number of further requests after a failed one, with growing pauses between them.")
-    ] = 3
+    url: str = ""
+    """URL of the reward service, which gets a POST request with JSON (prompt id, response, answer)."""
+    api_key_env: str = ""
+    """Environment variable with a token, which is sent as `Authorization: Bearer`."""
+    timeout_s: Annotated[float, Meta(gt=0)] = 5.0
+    """Time limit of one request, in seconds."""
+    retries: Annotated[int, Meta(ge=0)] = 3
+    """Number of further requests after a failed one, with growing pauses between them."""
 
 
 class OverlongSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    mode: Annotated[
-        Literal["wrong", "score", "penalty"],
-        Meta(
-            description="What happens to responses that are truncated at max_tokens. `wrong`: they rank last; "
-            "`score`: they are scored like others; `penalty`: responses longer than max_tokens - buffer_tokens get a "
-            "penalty that grows linearly and has its full size at max_tokens (DAPO)."
-        ),
-    ] = "wrong"
-    buffer_tokens: Annotated[
-        int, Meta(ge=1, description="`penalty`: number of tokens before max_tokens at which the penalty begins.")
-    ] = 64
-    penalty: Annotated[float, Meta(ge=0, description="`penalty`: full size of the penalty.")] = 1.0
+    mode: Literal["wrong", "score", "penalty"] = "wrong"
+    """What happens to responses that are truncated at max_tokens. `wrong`: they rank last; `score`: they are scored
+    like others; `penalty`: responses longer than max_tokens - buffer_tokens get a penalty that grows linearly and has
+    its full size at max_tokens (DAPO)."""
+    buffer_tokens: Annotated[int, Meta(ge=1)] = 64
+    """`penalty`: number of tokens before max_tokens at which the penalty begins."""
+    penalty: Annotated[float, Meta(ge=0)] = 1.0
+    """`penalty`: full size of the penalty."""
 
 
 class VerifierSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    kind: Annotated[
-        str,
-        Meta(
-            pattern=f"^({'|'.join(get_args(VerifierKind))}|.+:.+)$",
-            description="Verifier of rows that do not name one, or a class of your own as module:Class.",
-        ),
-    ] = "exact"
-    weights: Annotated[
-        dict[VerifierKind, float],
-        Meta(
-            description="Weights of several verifiers: the reward is the weighted sum of theirs. Empty: `kind` alone, "
-            "with weight 1."
-        ),
-    ] = {}
-    answer_marker: Annotated[
-        str,
-        Meta(
-            description="Text after whose last occurrence in a response the answer stands. Empty: the whole response "
-            "is the answer."
-        ),
-    ] = ""
-    function: Annotated[
-        str,
-        Meta(
-            description="`python`: function that returns a reward, as module:function or path/file.py:function. Its "
-            "parameters may be named `prompt`, `response`, `answer` and like columns of the data, or as in TRL or verl."
-        ),
-    ] = ""
-    functions: Annotated[
-        dict[str, float],
-        Meta(description="Several such functions with their weights. They add to `weights`, in place of `kind`."),
-    ] = {}
-    function_kwargs: Annotated[
-        dict[str, Any], Meta(description="Further keyword arguments, for those of the functions that take them.")
-    ] = {}
-    success: Annotated[
-        str,
-        Meta(
-            description="Part of the reward that decides success: a verifier of `weights`, a function's name, a key of "
-            "the dict that it returns, or a part of an environment's reward. Empty: it is inferred."
-        ),
-    ] = ""
-    success_threshold: Annotated[
-        float | Literal["auto"],
-        Meta(
-            description="Least value of a success: of the part `success` if that is given, otherwise of the whole "
-            "reward. `auto`: 0.5, with a warning if the values are graded."
-        ),
-    ] = "auto"
+    kind: Annotated[str, Meta(pattern=f"^({'|'.join(get_args(VerifierKind))}|.+:.+)$")] = "exact"
+    """Verifier of rows that do not name one, or a class of your own as module:Class."""
+    weights: dict[VerifierKind, float] = {}
+    """Weights of several verifiers: the reward is the weighted sum of theirs. Empty: `kind` alone, with weight 1."""
+    answer_marker: str = ""
+    """Text after whose last occurrence in a response the answer stands. Empty: the whole response is the answer."""
+    function: str = ""
+    """`python`: function that returns a reward, as module:function or path/file.py:function. Its parameters may be
+    named `prompt`, `response`, `answer` and like columns of the data, or as in TRL or verl."""
+    functions: dict[str, float] = {}
+    """Several such functions with their weights. They add to `weights`, in place of `kind`."""
+    function_kwargs: dict[str, Any] = {}
+    """Further keyword arguments, for those of the functions that take them."""
+    success: str = ""
+    """Part of the reward that decides success: a verifier of `weights`, a function's name, a key of the dict that it
+    returns, or a part of an environment's reward. Empty: it is inferred."""
+    success_threshold: float | Literal["auto"] = "auto"
+    """Least value of a success: of the part `success` if that is given, otherwise of the whole reward. `auto`: 0.5,
+    with a warning if the values are graded."""
     numeric: NumericSection = NumericSection()
     math: MathSection = MathSection()
     patterns: PatternSection = PatternSection()
     code: CodeSection = CodeSection()
     http: HttpSection = HttpSection()
     overlong: OverlongSection = OverlongSection()
-    bad_golds: Annotated[
-        Literal["drop", "error"],
-        Meta(
-            description="What to do with rows whose gold answer the verifier cannot read: leave them out and report "
-            "them, or stop with an error."
-        ),
-    ] = "drop"
-    flaky_share: Annotated[
-        float,
-        Meta(gt=0, le=1, description="Share of unscorable rollouts from which on a prompt is reported as flaky."),
-    ] = 0.5
-    quarantine_flaky: Annotated[bool, Meta(description="Quarantine flaky prompts for 50 batches or more.")] = False
-    workers: Annotated[int, Meta(ge=1, description="Number of verifier processes per producer.")] = 1
-    timeout_s: Annotated[
-        float,
-        Meta(
-            gt=0,
-            description="Time limit of a verdict, in seconds. A response whose verdict takes longer is unscorable.",
-        ),
-    ] = 10.0
-    memory_mib: Annotated[
-        int,
-        Meta(ge=64, description="Largest memory that a verifier process may allocate beside what it imports, in MiB."),
-    ] = 4096
-    recycle_after: Annotated[
-        int, Meta(ge=1, description="Number of verdicts after which a verifier process is replaced.")
-    ] = 100_000
-    options: Annotated[dict[str, Any], Meta(description="Fields of a `kind` that is given as module:Class.")] = {}
-    group: Annotated[
-        bool | Literal["auto"],
-        Meta(
-            description="Give functions that take lists all responses of a group at once. `auto`: if trial calls show "
-            "that their rewards depend on it."
-        ),
-    ] = "auto"
-    concurrency: Annotated[
-        int,
-        Meta(
-            ge=1,
-            le=1024,
-            description="Largest number of calls at once in each worker: of `async` functions, `http`, `judge` and "
-            "`reward_model`.",
-        ),
-    ] = 128
+    bad_golds: Literal["drop", "error"] = "drop"
+    """What to do with rows whose gold answer the verifier cannot read: leave them out and report them, or stop with an
+    error."""
+    flaky_share: Annotated[float, Meta(gt=0, le=1)] = 0.5
+    """Share of unscorable rollouts from which on a prompt is reported as flaky."""
+    quarantine_flaky: bool = False
+    """Quarantine flaky prompts for 50 batches or more."""
+    workers: Annotated[int, Meta(ge=1)] = 1
+    """Number of verifier processes per producer."""
+    timeout_s: Annotated[float, Meta(gt=0)] = 10.0
+    """Time limit of a verdict, in seconds. A response whose verdict takes longer is unscorable."""
+    memory_mib: Annotated[int, Meta(ge=64)] = 4096
+    """Largest memory that a verifier process may allocate beside what it imports, in MiB."""
+    recycle_after: Annotated[int, Meta(ge=1)] = 100_000
+    """Number of verdicts after which a verifier process is replaced."""
+    options: dict[str, Any] = {}
+    """Fields of a `kind` that is given as module:Class."""
+    group: bool | Literal["auto"] = "auto"
+    """Give functions that take lists all responses of a group at once. `auto`: if trial calls show that their rewards
+    depend on it."""
+    concurrency: Annotated[int, Meta(ge=1, le=1024)] = 128
+    """Largest number of calls at once in each worker: of `async` functions, `http`, `judge` and `reward_model`."""
     judge: JudgeSection = JudgeSection()
     reward_model: RewardModelSection = RewardModelSection()
-    outage_s: Annotated[
-        float,
-        Meta(
-            ge=0,
-            description="Seconds for which a run waits for a reward that has stopped working. Then it saves and "
-            "fails. 0: it never waits, and the responses are unscorable.",
-        ),
-    ] = 1800.0
+    outage_s: Annotated[float, Meta(ge=0)] = 1800.0
+    """Seconds for which a run waits for a reward that has stopped working. Then it saves and fails. 0: it never waits,
+    and the responses are unscorable."""
 
     @property
     def runs_user_code(self) -> bool:

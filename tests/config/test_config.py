@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from gvm_stream.config import Config, DataSection, LearnerSection, ModelSection, ReasoningGymSection, derived
 from gvm_stream.config.file import load_config, parse_config
-from gvm_stream.config.printing import documented
+from gvm_stream.config.printing import documented, meanings_of
 from gvm_stream.config.synonyms import SYNONYMS
 from gvm_stream.errors import ConfigError
 from gvm_stream.wire.shared_config import OPEN_DTYPE, SHARED_KEYS, shared_config_of
@@ -276,17 +276,16 @@ def test_an_unreadable_file_is_named(tmp_path: Path, content: bytes | None, sent
 
 
 def leaves(section: type[msgspec.Struct], prefix: str = "") -> Iterator[tuple[str, Any]]:
-    for name, hint in get_type_hints(section, include_extras=True).items():
+    meanings = meanings_of(section)
+    for name, hint in get_type_hints(section).items():
         if isinstance(hint, type) and issubclass(hint, msgspec.Struct):
             yield from leaves(hint, f"{prefix}{name}.")
         else:
-            yield prefix + name, hint
+            yield prefix + name, meanings.get(name, "")
 
 
-@pytest.mark.parametrize(("key", "hint"), list(leaves(Config)))
-def test_every_key_has_a_description(key: str, hint: Any) -> None:
-    (meta,) = hint.__metadata__
-    assert meta.description.endswith(".")
+def test_every_key_has_a_description() -> None:
+    assert [key for key, meaning in leaves(Config) if not meaning.endswith(".")] == []
 
 
 texts = st.text(st.characters(codec="utf-8"), max_size=20)

@@ -50,11 +50,11 @@ def test_the_sections_of_a_docstring_become_markdown(indent: str) -> None:
 
 
 def test_every_key_has_a_meaning_and_is_named_in_its_section() -> None:
-    page, found = SCRIPT["configuration"](), dict(SCRIPT["sections"](types.type_info(Config)))
-    assert {"run", "verifier.code", "data.train_sets.NAME"} <= found.keys()
-    for name, fields in found.items():
+    page, found = SCRIPT["configuration"](), list(SCRIPT["sections"](types.type_info(Config)))
+    assert {"run", "verifier.code", "data.train_sets.NAME"} <= {name for name, _, _ in found}
+    for name, fields, meanings in found:
         section = page.partition(f"## [{name}]\n")[2].partition("\n## ")[0]
-        assert [field.name for field in fields if not SCRIPT["key_meaning"](field)] == []
+        assert [field.name for field in fields if not meanings.get(field.name)] == []
         assert [field.name for field in fields if not re.search(rf"[`.]{field.name}`", section)] == []
         assert set(SCRIPT["RARE_KEYS"].get(name, "").split()) <= {"*", *(field.name for field in fields)}
 
