@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from operator import attrgetter
 from statistics import fmean
 
 from gvm_stream.reward_signal import RewardScale
 from gvm_stream.wire.messages import StepStats
+from gvm_stream.wire.report import DiagnosisKind
 
 SEVERAL = 3
 """Number of batches in a row that must have the fault."""
@@ -52,33 +53,54 @@ REWARD_FAILED = (
 )
 
 
-def diagnosis(batches: Sequence[StepStats], max_tokens: int, overlong: str = "wrong", *, guessed: bool = False) -> str:
-    """Return what is likely wrong, and which key to change, as a sentence without its full stop; an empty string if
-    nothing is. `batches` are all of the run so far, and `overlong` is `verifier.overlong.mode`: where truncated
-    responses are scored, and some are accepted, they are no fault. `guessed` says that the reward defines no
-    success."""
+def diagnosis(batches: Sequence[StepStats], overlong: str = "wrong", *, guessed: bool = False) -> DiagnosisKind | None:
+    """Return what is likely wrong, if anything. `batches` are all of the run so far, and `overlong` is
+    `verifier.overlong.mode`: where truncated responses are scored, and some are accepted, they are no fault. `guessed`
+    says that the reward defines no success."""
     last = batches[-SEVERAL:]
     if len(last) < SEVERAL or not all(stats.groups and stats.response_tokens for stats in last):
-        return ""
+        return None
     if all(stats.copies for stats in last):
-        return COPIES
+        return "copies"
     unsolved = all(stats.unsolved_groups == stats.groups for stats in last)
     truncated = (overlong != "score" or unsolved) and all(stats.cut_share >= TRUNCATED_SHARE for stats in last)
     fallen = has_fallen(batches, guessed=guessed)
     grown = truncated and batches[0].cut_share < TRUNCATED_SHARE
     if (fallen and _moved_with_the_fall(batches)) or (grown and (fallen or last[-1].lr_warning)):
-        return DIVERGED + (f"; {_grown(max_tokens)}" if truncated else "")
+        return "diverged_truncated" if truncated else "diverged"
     if fallen:
-        return REWARD_FAILED
+        return "reward_failed"
     if truncated:
-        return _all_truncated(max_tokens, overlong)
+        return "truncated"
     if not all(stats.reward_mean in (0, 1) or stats.zero_signal_groups == stats.groups for stats in last):
-        return ""
+        return None
     solved, groups = _solved(batches)
     if not solved:
-        return NONE_ACCEPTED
+        return "none_accepted"
     alike = all(stats.reward_mean == 1 or stats.zero_signal_groups == stats.groups for stats in batches)
-    return ALL_ACCEPTED if solved == groups and alike else ""
+    return "all_accepted" if solved == groups and alike else None
+
+
+def in_words(kind: DiagnosisKind | None, max_tokens: int, overlong: str = "wrong") -> str:
+    """Return a diagnosis and the key to change, as a sentence without its full stop; empty if there is none."""
+    more_tokens = f"raise sampling.max_tokens = {max_tokens} to a larger value"
+    sentences: dict[DiagnosisKind, str] = {
+        "copies": COPIES,
+        "diverged": DIVERGED,
+        "diverged_truncated": (
+            f"{DIVERGED}; its responses are now truncated, so if `gvm-stream rollouts` shows sound text, {more_tokens} "
+            "instead"
+        ),
+        "reward_failed": REWARD_FAILED,
+        "truncated": (
+            f"nearly all responses are truncated: {more_tokens}, or correct data.format if the model does not end its "
+            f"answers{lost_rewards(overlong)}; a model that thinks first needs thousands of tokens, or "
+            "data.chat_template_kwargs.enable_thinking = false"
+        ),
+        "none_accepted": NONE_ACCEPTED,
+        "all_accepted": ALL_ACCEPTED,
+    }
+    return sentences[kind] if kind else ""
 
 
 def has_diverged(batches: Sequence[StepStats]) -> bool:
@@ -103,11 +125,15 @@ def fallen_reward(before: float, guessed: bool) -> float:
     return min(before, GRADED_FALL * before) if guessed else before
 
 
-def is_still(batches: Sequence[StepStats]) -> bool:
+def is_still(batches: Iterable[StepStats]) -> bool:
     """Return whether the updates of these batches are known to be too small to change a score."""
-    known = bool(batches) and all(stats.lr or not stats.grad_norm for stats in batches)  # old records lack the rate
-    small = all((stats.update_kl or 0.0) < STILL_KL for stats in batches)
-    return known and small and sum(stats.lr for stats in batches) < STILL_RATES
+    rates, count = 0.0, 0
+    for stats in batches:
+        rates, count = rates + stats.lr, count + 1
+        is_known = stats.lr or not stats.grad_norm  # old records lack the rate
+        if not (is_known and rates < STILL_RATES and (stats.update_kl or 0.0) < STILL_KL):
+            return False
+    return count > 0
 
 
 def has_moved(before: Sequence[StepStats], after: Sequence[StepStats]) -> bool:
@@ -148,16 +174,18 @@ def has_collapsed(before: float, trials_before: int, after: float, trials_after:
 
 
 def evaluation_diagnosis(
-    rewards: Sequence[float], accuracy: float, truncated: int, max_tokens: int, overlong: str = "wrong"
-) -> str:
+    rewards: Sequence[float], accuracy: float, truncated: int, overlong: str = "wrong"
+) -> DiagnosisKind | None:
     """Return what is likely wrong with the set-up, from the responses of the evaluation before training."""
     if len(rewards) < MIN_RESPONSES:
-        return ""
+        return None
     if (overlong != "score" or not accuracy) and truncated >= TRUNCATED_SHARE * len(rewards):
-        return _all_truncated(max_tokens, overlong)
+        return "truncated"
     if RewardScale().differ(rewards):  # there is something to learn from
-        return ""
-    return {0.0: NONE_ACCEPTED, 1.0: ALL_ACCEPTED}.get(accuracy, "")
+        return None
+    if accuracy == 0:
+        return "none_accepted"
+    return "all_accepted" if accuracy == 1 else None
 
 
 def lost_rewards(overlong: str) -> str:
@@ -179,18 +207,3 @@ def _rate(batches: Sequence[StepStats]) -> float:
 
 def _reward(batches: Sequence[StepStats]) -> float:
     return sum(stats.reward_mean * stats.groups for stats in batches) / max(_solved(batches)[1], 1)
-
-
-def _grown(max_tokens: int) -> str:
-    return (
-        f"its responses are now truncated, so if `gvm-stream rollouts` shows sound text, raise sampling.max_tokens = "
-        f"{max_tokens} to a larger value instead"
-    )
-
-
-def _all_truncated(max_tokens: int, overlong: str) -> str:
-    return (
-        f"nearly all responses are truncated: raise sampling.max_tokens = {max_tokens} to a larger value, or correct "
-        f"data.format if the model does not end its answers{lost_rewards(overlong)}; a model that thinks first needs "
-        "thousands of tokens, or data.chat_template_kwargs.enable_thinking = false"
-    )

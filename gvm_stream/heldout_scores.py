@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from statistics import fmean
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 from gvm_stream.verify.reward.history import GUESSED
 from gvm_stream.wire.report import EvaluationReport, HeldoutChange, HeldoutResult, RunReport
@@ -100,7 +100,8 @@ def is_clearly_better(one: HeldoutResult, other: HeldoutResult, measure: Measure
     """Return whether a score exceeds another by more than their unpaired margin. That is wider than the paired one,
     which allows for the choice of the highest of several scores."""
     ends = estimate(one, measure), estimate(other, measure)
-    (high, _), (low, _), margin = *ends, unpaired_margin(*ends, measure=measure)
+    (high, _), (low, _) = ends
+    margin = unpaired_margin(*ends, measure=measure)
     return high is not None and low is not None and margin is not None and high - low > margin
 
 
@@ -119,10 +120,47 @@ def heldout_changes(report: Mapping[str, Any]) -> dict[str, HeldoutChange]:
     return bounded(rows[-1].get("changes", {})) if rows else {}
 
 
-def only_sampled_rose(changes: Mapping[str, HeldoutChange], measure: Measure) -> bool:
-    sampled, greedy = changes.get(measure), changes.get(f"greedy_{measure}")
-    return bool(sampled and greedy and greedy["low"] <= 0 < sampled["low"])
+class ScoreChange(NamedTuple):
+    """A held-out score at two evaluations."""
+
+    name: str
+    before: float
+    after: float
+    interval: HeldoutChange | None
+    """None with a single prompt, and for the rewards of releases that kept no standard error."""
+
+    @property
+    def rose(self) -> bool:
+        return self.interval is not None and self.interval["low"] > 0
+
+    @property
+    def fell(self) -> bool:
+        return self.interval is not None and self.interval["high"] < 0
+
+    @property
+    def margin_text(self) -> str:
+        return change_in_words(self.interval) if self.interval else f"({self.after - self.before:+.3f})"
+
+
+def score_change(
+    first: EvaluationReport, last: EvaluationReport, measure: Measure, *, greedy: bool = False
+) -> ScoreChange | None:
+    """Return the change from the first evaluation that counts to a later one; None unless both have the score."""
+    ends = [estimate(row.get("greedy") if greedy else row, measure) for row in (first, last)]
+    (before, _), (after, _) = ends
+    if before is None or after is None:
+        return None
+    changes = bounded(last.get("changes", {}))
+    if greedy:
+        interval = changes.get(f"greedy_{measure}")
+        return ScoreChange(f"greedy held-out {measure}", before, after, interval) if interval else None
+    interval = changes.get(measure)
+    if not interval and (margin := unpaired_margin(*ends, measure=measure)):  # earlier releases paired no prompts
+        interval = HeldoutChange(mean=after - before, low=after - before - margin, high=after - before + margin)
+        if measure == "accuracy" and 0 <= before <= 1 and 0 <= after <= 1:
+            interval = _of_shares(interval)
+    return ScoreChange(f"held-out {measure}", before, after, interval)
 
 
 def change_in_words(change: HeldoutChange) -> str:
-    return "{mean:+.3f} (95 % interval {low:+.3f} to {high:+.3f}, paired by prompt)".format_map(change)
+    return "({mean:+.3f}; 95 % interval {low:+.3f} to {high:+.3f})".format_map(change)

@@ -3,12 +3,13 @@
 import msgspec
 import pytest
 
+from gvm_stream import diagnosis as kinds
 from gvm_stream.allocator.account import TokenAccount
 from gvm_stream.broker.evaluation import EvalRound
 from gvm_stream.broker.history.problems import diagnose, diagnose_evaluation
 from gvm_stream.broker.history.record import Record
 from gvm_stream.config import EvalSection
-from gvm_stream.diagnosis import DIVERGED, MIN_RESPONSES, REWARD_FAILED, SEVERAL, diagnosis, evaluation_diagnosis
+from gvm_stream.diagnosis import DIVERGED, MIN_RESPONSES, REWARD_FAILED, SEVERAL, in_words
 from gvm_stream.wire.messages import StepDone
 from tests.support.report_samples import report, step_row
 from tests.support.scripted_peers import config, done, ready
@@ -19,6 +20,14 @@ CUT = msgspec.structs.replace(HEALTHY, cut_share=0.95)
 UNPAID = msgspec.structs.replace(HEALTHY, reward_mean=0.0, unsolved_groups=32)
 WRONG = msgspec.structs.replace(UNPAID, entropy=2.0)
 RIGHT = msgspec.structs.replace(HEALTHY, reward_mean=1.0, unsolved_groups=0)
+
+
+def diagnosis(batches, max_tokens, overlong="wrong", *, guessed=False):
+    return in_words(kinds.diagnosis(batches, overlong, guessed=guessed), max_tokens, overlong)
+
+
+def evaluation_diagnosis(rewards, accuracy, truncated, max_tokens, overlong="wrong"):
+    return in_words(kinds.evaluation_diagnosis(rewards, accuracy, truncated, overlong), max_tokens, overlong)
 
 
 @pytest.mark.parametrize(
@@ -143,6 +152,7 @@ def test_log_status_and_report_of_a_run_say_it(monkeypatch, caplog):
         f"likely wrong: {stage.broker.status(stage.now).diagnosis}"
     ]
     assert stage.report()["diagnosis"] == stage.broker.status(stage.now).diagnosis != ""
+    assert stage.report()["diagnosis_kind"] == "none_accepted"
 
 
 def evaluation(reward, *, cut=0, n=MIN_RESPONSES, step=0) -> EvalRound:

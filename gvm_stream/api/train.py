@@ -22,18 +22,18 @@ from gvm_stream.api.script_check import script_check
 from gvm_stream.api.settings import call_origins, new_config, on_free_port, resumed_config
 from gvm_stream.api.staging import InputFiles, staging_folder
 from gvm_stream.api.trl_notes import differences
+from gvm_stream.broker.history.verdict import verdict_of
 from gvm_stream.broker.resuming import SPOOL
 from gvm_stream.config.file import load_config
 from gvm_stream.data.context_window import forget_models
 from gvm_stream.data.images.staged import move_staged_images
 from gvm_stream.dependencies.unmatched import hidden_meanwhile
 from gvm_stream.display.progress import ExtraOutput
-from gvm_stream.display.report.sharpening import deciding_changes
 from gvm_stream.errors import ConfigError, DataError, GvmStreamError
 from gvm_stream.files import checkpoint_folders
 from gvm_stream.fingerprints.fingerprint import CODE
 from gvm_stream.fingerprints.run import FINGERPRINTS
-from gvm_stream.heldout_scores import heldout_changes, measure_of, only_sampled_rose
+from gvm_stream.heldout_scores import heldout_changes
 from gvm_stream.processes.attempts import note_releases
 from gvm_stream.runner.fork_server import server_for
 from gvm_stream.runner.gpus.placement import openmp_for
@@ -321,6 +321,7 @@ def _result(folder: Path) -> TrainResult:
     best = best if best.is_dir() else last
     greedy = report.get("heldout_greedy", (None, None))
     changes = {} if None in accuracies else heldout_changes(report)
+    verdict = verdict_of(report)
     return TrainResult(
         folder,
         last,
@@ -333,8 +334,8 @@ def _result(folder: Path) -> TrainResult:
         greedy[0],
         greedy[1],
         changes,
-        bool(changes) and only_sampled_rose(deciding_changes(report, measure_of(report)), measure_of(report)),
-        report.get("harm", ""),
+        bool(changes) and verdict.only_sampled_rose,
+        verdict.harm,
     )
 
 

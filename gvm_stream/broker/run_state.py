@@ -45,7 +45,6 @@ from gvm_stream.broker.first_prior import samples_alike, take_prior
 from gvm_stream.broker.history.categories import CategoryShares
 from gvm_stream.broker.history.entropy import ADVICE, MEANING
 from gvm_stream.broker.history.flaky import FlakyPrompts
-from gvm_stream.broker.history.harm import harm
 from gvm_stream.broker.history.problems import diagnose, diagnose_evaluation, reward_problem
 from gvm_stream.broker.history.record import Record
 from gvm_stream.broker.history.rejected import RejectedAnswers
@@ -53,6 +52,7 @@ from gvm_stream.broker.history.rewards import watch_reward, watch_verdict
 from gvm_stream.broker.history.rows import EvalRow
 from gvm_stream.broker.history.set_aside import UnscorableRows
 from gvm_stream.broker.history.stops import LastStops
+from gvm_stream.broker.history.verdict import verdict_so_far
 from gvm_stream.broker.journal import (
     REVISION,
     Asked,
@@ -330,7 +330,7 @@ class RunState:
     @property
     def harm(self) -> str:
         """Sentences on a held-out score that has fallen beyond its interval; empty if it has not."""
-        return harm(self.record, judged_in_groups=bool(self.comparing))
+        return verdict_so_far(self.record, judged_in_groups=bool(self.comparing)).harm
 
     @property
     def expected_steps(self) -> int:

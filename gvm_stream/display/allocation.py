@@ -12,9 +12,10 @@ import msgspec
 from gvm_stream.allocator.monitoring.sampling import BatchSampling
 from gvm_stream.allocator.stop_reasons import STOPS
 from gvm_stream.broker.history.variance import shown_figures
+from gvm_stream.display.terminal import counted
 from gvm_stream.errors import plain
 from gvm_stream.wire.messages import RelativeVariance, SameCostVariance, Status, VarianceFigures
-from gvm_stream.wire.report import RunReport
+from gvm_stream.wire.report import CensusReport, RunReport
 
 MEASURING_OFF = "learner.measure_every is 0"
 NOT_KNOWN = "not known yet"
@@ -26,7 +27,7 @@ MORE_PROMPTS = (
 
 def sizes(sampling: BatchSampling) -> str:
     if sampling.fewest == sampling.most:
-        return f"{sampling.most} rollout{'s' * (sampling.most != 1)} per prompt"
+        return f"{counted(sampling.most, 'rollout')} per prompt"
     return f"{sampling.mean:.1f} rollouts per prompt ({sampling.fewest} to {sampling.most})"
 
 
@@ -55,7 +56,7 @@ def between_prompts(variance: VarianceFigures) -> str:
 def why_unmeasured(variance: VarianceFigures) -> str:
     if variance.measured is None:
         return "no group with different rewards has been measured"
-    groups = f"{variance.groups:,} measured group{'s' * (variance.groups != 1)}" if variance.groups else "its sample"
+    groups = counted(variance.groups, "measured group") if variance.groups else "its sample"
     return f"the interval from {groups} is too wide"
 
 
@@ -92,21 +93,26 @@ def newest_batch(status: Status) -> str:
     """Return the group sizes of the newest batch, and what selection makes of the prompts; empty before the first."""
     if not (status.census and status.census.sampling):
         return ""
-    prompts = status.census.prompts
-    active = f", {prompts.get('active', 0):,} of {sum(prompts.values()):,} prompts active"
-    return sizes(status.census.sampling) + active * status.selects_prompts
+    prompts, text = status.census.prompts, sizes(status.census.sampling)
+    if status.selects_prompts:
+        text += f", {prompts.get('active', 0):,} of {sum(prompts.values()):,} prompts active"
+    return text
+
+
+def census_by_batch(report: RunReport) -> dict[int, CensusReport]:
+    return {row["step"] + 1: census for row in report["history"]["steps"] if (census := row.get("census"))}
 
 
 def sampling_by_batch(report: RunReport) -> dict[int, BatchSampling]:
-    counted = {row["step"] + 1: census for row in report["history"]["steps"] if (census := row.get("census"))}
-    return {n: msgspec.convert(one["sampling"], BatchSampling) for n, one in counted.items() if "sampling" in one}
+    batches = census_by_batch(report).items()
+    return {n: msgspec.convert(census["sampling"], BatchSampling) for n, census in batches if "sampling" in census}
 
 
 def _selection(report: RunReport) -> str:
     if report["config"]["allocation"]["options"].get("curriculum") == 0:
         return "no curriculum"
-    counted = [census for row in report["history"]["steps"] if (census := row.get("census"))]
-    if not (strengths := [found for census in counted if (found := census.get("curriculum_strength")) is not None]):
+    written = [census.get("curriculum_strength") for census in census_by_batch(report).values()]
+    if not (strengths := [strength for strength in written if strength is not None]):
         return "preferred prompts with mixed outcomes"
     if not any(strengths):
         return "no curriculum, since no gain was predicted"
@@ -114,8 +120,7 @@ def _selection(report: RunReport) -> str:
 
 
 def _spent(report: RunReport) -> str:
-    counted = (census for row in report["history"]["steps"] if (census := row.get("census")))
-    spent = sum((Counter(census.get("spent_tokens", {})) for census in counted), Counter())
+    spent = sum((Counter(census.get("spent_tokens", {})) for census in census_by_batch(report).values()), Counter())
     return f"; such prompts got {1 - spent['active'] / spent.total():.0%} of the tokens" if spent.total() else ""
 
 
@@ -144,19 +149,17 @@ def summary_rows(report: RunReport) -> Iterator[tuple[str, str]]:
         stops=sum((Counter(one.stops) for one in batches), Counter()),
     )
     adaptive = whole.stops.keys() - {"all_ended", "control"}
-    yield "allocation", sizes(whole) + f"; groups: {stops(whole)}" * bool(adaptive)
+    yield "allocation", f"{sizes(whole)}; groups: {stops(whole)}" if adaptive else sizes(whole)
     if report["allocation"].get("selects_prompts") and (census := report["history"]["steps"][-1].get("census")):
         counts = Counter(census["prompts"])
         rare = f"{counts['solved']:,} solved and {counts['hopeless']:,} hopeless"
         yield "selection", f"{_selection(report)}; at the end, {rare} of {counts.total():,}{_spent(report)}"
     elif (share := report.get("zero_signal_share")) is not None:
         yield "no signal", f"in {share:.0%} of the groups, every advantage was 0"
-    if left_out := (tokens := report["tokens"]).get("left_out"):
-        spent = tokens["trained"], left_out, tokens["zero_signal"]
-        yield (
-            "subsampling",
-            "trained on {:,} tokens; left out {:,} with small gradients, and {:,} with none".format(*spent),
-        )
+    tokens = report["tokens"]
+    if tokens.get("left_out"):
+        left_out = f"{tokens['left_out']:,} with small gradients, and {tokens['zero_signal']:,} with none"
+        yield "subsampling", f"trained on {tokens['trained']:,} tokens; left out {left_out}"
     if replayed := fmean(row["stats"].get("replay_share", 0) for row in report["history"]["steps"]):
         yield "replay", f"stored successes had {replayed:.0%} of the positive advantages"
     if variance := overall_variance(report):

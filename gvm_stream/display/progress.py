@@ -4,7 +4,7 @@ lines."""
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
@@ -73,9 +73,9 @@ class Progress:
         self._check, self._checkable = extra.check, trio.Event()
         budgets = "".join(f"  {key} {limit:.12g}" for key in BUDGETS if (limit := getattr(config.run, key)))
         steps = "" if config.run.steps == UNLIMITED_STEPS else f"{config.run.steps} "
-        recipe, policy = config.run.recipe, config.allocation.policy
+        recipe = f"  recipe {config.run.recipe}" if config.run.recipe else ""
         self._console.print(
-            f"run directory {folder}{f'  recipe {recipe}' * bool(recipe)}  allocation {policy}  {steps}batches of "
+            f"run directory {folder}{recipe}  allocation {config.allocation.policy}  {steps}batches of "
             f"{_batch_size(config)}{budgets}"
         )
         if method := departure(values_of(config)):
@@ -139,14 +139,7 @@ class Progress:
         self._view.saw(status, now)
         if status.step >= CHECK_STEP:
             self._checkable.set()
-        notes = [*status.left_out, *[terminal.SELECTED_REWARD] * bool(status.selects_prompts and status.last_step)]
-        notes += filter(None, [status.superseded, plain(status.last_step.warning) if status.last_step else ""])
-        notes += filter(None, [status.reward_note, allocation.advice(status.variance)])
-        notes += [status.harm] * bool(status.harm and status.step < status.steps)  # the summary opens with it
-        notes += [f"warning: {status.lr_warning}"] * bool(status.lr_warning)
-        if status.last_step and (tokens := status.last_step.lowered_tokens):
-            notes.append(f"the learner has run out of memory, and continues with passes of at most {tokens} tokens")
-        for note in notes + [f"likely wrong: {status.diagnosis}"] * bool(status.diagnosis):
+        for note in filter(None, _notes(status)):
             if note not in self._told:
                 self._told.add(note)
                 self.note(note)
@@ -177,8 +170,30 @@ class Progress:
         self._note_all(["", *summary(report, folder, self._console.text_width, resume)])
 
 
+def _notes(status: Status) -> Iterator[str]:
+    """Yield what the user should be told once, and empty strings for what does not apply."""
+    last = status.last_step
+    yield from status.left_out
+    if last and status.selects_prompts:
+        yield terminal.SELECTED_REWARD
+    yield status.superseded
+    if last:
+        yield plain(last.warning)
+    yield status.reward_note
+    yield allocation.advice(status.variance)
+    if status.step < status.steps:  # at the end, the summary opens with it
+        yield status.harm
+    if status.lr_warning:
+        yield f"warning: {status.lr_warning}"
+    if last and last.lowered_tokens:
+        yield f"the learner has run out of memory, and continues with passes of at most {last.lowered_tokens} tokens"
+    if status.diagnosis:
+        yield f"likely wrong: {status.diagnosis}"
+
+
 def _batch_size(config: Config) -> str:
-    rollouts = f"{'about ' * (config.allocation.policy != 'uniform')}{step_budget(config.allocation)} rollouts"
+    about = "" if config.allocation.policy == "uniform" else "about "
+    rollouts = f"{about}{step_budget(config.allocation)} rollouts"
     if config.allocation.policy == "adaptive" and not config.allocation.variance_target:
         return rollouts  # the rule chooses the number of prompts
     return f"{config.allocation.prompts_per_step} prompts ({rollouts})"

@@ -54,8 +54,10 @@ class RewardPrints:
             skipped |= log.skipped
             if ended:
                 self._logs.pop(key).file.close()
-        note = [f"... more in {self._folder / 'rewards-*.log'}"] * (skipped or len(lines) > MAX_LINES)
-        return note + [line[:MAX_CHARACTERS] + " ..." * (len(line) > MAX_CHARACTERS) for line in lines[-MAX_LINES:]]
+        shown = [f"{line[:MAX_CHARACTERS]} ..." if len(line) > MAX_CHARACTERS else line for line in lines[-MAX_LINES:]]
+        if skipped or len(lines) > MAX_LINES:
+            shown.insert(0, f"... more in {self._folder / 'rewards-*.log'}")
+        return shown
 
     def _open_new(self) -> set[tuple[int, int]]:
         """Return the logs that are written to now."""

@@ -94,6 +94,11 @@ def count(value: float) -> str:
     return humanize.metric(value) if value >= 1e6 else f"{value:,.0f}"
 
 
+def counted(number: int, noun: str) -> str:
+    """Return a number with its noun, for example 1 row or 1,200 rows."""
+    return f"1 {noun}" if number == 1 else f"{number:,} {noun}s"
+
+
 def size(value: float) -> str:
     """Return a number of bytes as text with a binary unit."""
     return humanize.naturalsize(value, binary=True)
@@ -246,7 +251,8 @@ class ProgressLines:
         if (status.step, status.phase) == self._stage and status.seconds < self._due_s:
             return ""
         interval = status.pace_s / LINES_PER_BATCH if status.pace_s else min(60, status.seconds / START_LINES)
-        self._stage, self._due_s = (status.step, status.phase), status.seconds + interval * (interval > RATE_WINDOW_S)
+        self._stage = status.step, status.phase
+        self._due_s = status.seconds + interval if interval > RATE_WINDOW_S else status.seconds
         text = line(status, rates, self._width)
         previous, self._previous = self._previous, text.lstrip().removeprefix(clock(status.seconds))
         return "" if previous == self._previous else text
@@ -262,15 +268,13 @@ def newest_heldout(status: Status) -> str:
 
 
 def accuracy(status: Status) -> str:
-    return evaluated(status.accuracy, status.reward) if status.accuracy else "not measured yet"
-
-
-def evaluated(accuracies: Sequence[tuple[int, float]], rewards: Sequence[tuple[int, float]] = ()) -> str:
     """Return the newest held-out reward, or else accuracy, followed by the first one. Each is given with its batch."""
-    values = rewards or accuracies
-    (first_step, first), (step, last) = values[0], values[-1]
+    if not status.accuracy:
+        return "not measured yet"
+    values = status.reward or status.accuracy
+    (first_step, first), (step, _) = values[0], values[-1]
     before = f" ({share(first)} after {first_step})" if step != first_step else ""
-    return "reward " * bool(rewards) + f"{share(last)} after batch {step}{before}"
+    return f"{newest_heldout(status)} after batch {step}{before}"
 
 
 def account(status: Status) -> str:
@@ -326,14 +330,14 @@ def processes(peers: Sequence[PeerStatus]) -> Table:
     for name in ("version", "running", "free", "oldest", "silent", "here for"):
         table.add_column(name, no_wrap=True, justify="right")
     for peer in peers:
-        rollout_ids = peer.role == "producer"
-        behind = f" (-{peer.versions_behind})" if rollout_ids and peer.versions_behind else ""
+        is_producer = peer.role == "producer"
+        behind = f" (-{peer.versions_behind})" if is_producer and peer.versions_behind else ""
         version = f"{peer.version}{behind}" if peer.version >= 0 else UNKNOWN
         table.add_row(
             one_line(label(peer)),
             Text(version, "yellow" if behind else ""),
-            f"{peer.in_flight:,}" if rollout_ids else UNKNOWN,
-            f"{peer.credits:,}" if rollout_ids else UNKNOWN,
+            f"{peer.in_flight:,}" if is_producer else UNKNOWN,
+            f"{peer.credits:,}" if is_producer else UNKNOWN,
             clock(peer.oldest_s) if peer.in_flight else UNKNOWN,
             clock(peer.silent_s) if peer.connected else Text("cut off", "red"),
             clock(peer.joined_s),

@@ -123,7 +123,7 @@ def picture(view: TopView, now: float, width: int, height: int) -> RenderableTyp
     taken = sum(max(cell_len(str(cell)) for cell in column.cells) + 2 for column in table.columns) - 2
     dispositions = terminal.fates(status, bar=min(20, width - taken - BESIDE_BARS) if wide else 20)
     rows = max(table.row_count, dispositions.row_count) if wide else table.row_count + dispositions.row_count
-    lines = [*_allocation(status), _gain(status), *_census(view, status), _accounting(status)]
+    lines = [*_allocation(status), _row("gain", terminal.gain(status)), *_census(view, status), _accounting(status)]
     rows += len(lines)
     left = height - rows - 6  # title, bar, complaint, header of the processes, blank line, keys
     tokens: list[RenderableType] = [table, dispositions]
@@ -178,7 +178,9 @@ def title(status: Status, width: int) -> tuple[RenderableType, RenderableType]:
 
 
 def figures(view: TopView, status: Status) -> RenderableType:
-    return Group(_learning(view, status), *_allocation(status), _gain(status), _accounting(status))
+    return Group(
+        _learning(view, status), *_allocation(status), _row("gain", terminal.gain(status)), _accounting(status)
+    )
 
 
 def _learning(view: TopView, status: Status) -> Table:
@@ -200,8 +202,9 @@ def _learning(view: TopView, status: Status) -> Table:
         if status.accuracy else "not measured yet",
         "curve", terminal.sparkline([value for _, value in status.reward or status.accuracy], 24),
     )  # fmt: skip
+    reward = terminal.share(last.reward_mean if last else None)
     add_row(
-        "reward", terminal.share(last.reward_mean if last else None) + " on selected prompts" * status.selects_prompts,
+        "reward", f"{reward} on selected prompts" if status.selects_prompts else reward,
         "no signal", f"{last.zero_signal_groups} of {last.groups} groups" if last else terminal.UNKNOWN,
     )  # fmt: skip
     add_row(
@@ -231,43 +234,41 @@ def _allocation(status: Status) -> list[Text]:
     rows = allocation.variance_rows(status.variance)
     if sampling:
         rows["groups"] = f"{allocation.newest_batch(status)}; {allocation.stops(sampling)}"
-    return [
-        Text.assemble((f"{label:10}", "dim"), text, no_wrap=True, overflow="ellipsis") for label, text in rows.items()
-    ]
+    return [_row(label, text) for label, text in rows.items()]
+
+
+def _row(label: str, *parts: str | tuple[str, str]) -> Text:
+    """Return a row that is cut off where it does not fit. A part is a text, or a text and its style."""
+    return Text.assemble((f"{label:10}", "dim"), *parts, no_wrap=True, overflow="ellipsis")
 
 
 def _tokens(status: Status) -> Text:
     """Return the dispositions in one row, for a screen whose processes need the others."""
     total = status.tokens["generated"]
     shares = ", ".join(f"{n / total:.0%} {name.replace('_', ' ')}" for name, n in terminal.dispositions_of(status))
-    return Text.assemble((f"{'tokens':10}", "dim"), plain(shares), no_wrap=True, overflow="ellipsis")
-
-
-def _gain(status: Status) -> Text:
-    return Text.assemble((f"{'gain':10}", "dim"), terminal.gain(status), no_wrap=True, overflow="ellipsis")
+    return _row("tokens", plain(shares))
 
 
 def _accounting(status: Status) -> Text:
     account = terminal.account(status), "" if status.conserved else "bold red"
-    parts = (f"{'account':10}", "dim"), account, ("  spool  ", "dim"), spool(status)
-    price = ("  price  ", "dim"), f"{terminal.number(status.price)} per token"
-    return Text.assemble(*parts, *(price if status.price is not None else ()), no_wrap=True, overflow="ellipsis")
+    parts: list[str | tuple[str, str]] = [account, ("  spool  ", "dim"), spool(status)]
+    if status.price is not None:
+        parts += [("  price  ", "dim"), f"{terminal.number(status.price)} per token"]
+    return _row("account", *parts)
 
 
 def _census(view: TopView, status: Status) -> list[Text]:
     census, seen = status.census, list(view.prompts.values())
     if census is None:
         return []
-    seen = seen[:: -(1 + len(seen) // TREND)][::-1]
+    stride = 1 + len(seen) // TREND
+    seen = seen[::-stride][::-1]  # counted from the newest, which must be among them
     states = (
         f"{terminal.count(number)} {plain(state)} {terminal.sparkline([then[state] for then in seen], TREND)}"
         for state, number in census.prompts.items()
     )
     saved = f"{not_spent(census)}; estimates {calibration(census)}{plan_of(status, census)}"
-    return [
-        Text.assemble((f"{label:10}", "dim"), text, no_wrap=True, overflow="ellipsis")
-        for label, text in (("prompts", "  ".join(states)), ("not spent", saved))
-    ]
+    return [_row("prompts", "  ".join(states)), _row("not spent", saved)]
 
 
 def _keys(view: TopView) -> Text:

@@ -136,11 +136,11 @@ def export(
 
 def _harm(run: Path, *, best: bool) -> str:
     """Return the notice of the run's report if its last or `best` model is worse than the first."""
-    from gvm_stream.broker.history.harm import FIRST_IS_BEST  # imports numpy
+    from gvm_stream.broker.history.verdict import verdict_of  # imports numpy
 
-    with suppress(OSError, ValueError, AttributeError):
-        harm = str(json.loads((run / "report.json").read_bytes()).get("harm", ""))
-        return harm if not best or FIRST_IS_BEST in harm else ""
+    with suppress(OSError, ValueError, AttributeError, LookupError, TypeError):
+        verdict = verdict_of(json.loads((run / "report.json").read_bytes()))
+        return verdict.harm if not best or verdict.first_is_best else ""
     return ""
 
 

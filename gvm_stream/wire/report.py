@@ -9,6 +9,10 @@ from typing import Any, Literal, NotRequired, TypedDict
 
 from gvm_stream.data.store import LeftOut
 
+DiagnosisKind = Literal[
+    "copies", "diverged", "diverged_truncated", "reward_failed", "truncated", "none_accepted", "all_accepted"
+]
+
 
 class HeldoutResult(TypedDict):
     """The result of an evaluation on held-out prompts."""
@@ -480,6 +484,8 @@ class RunReport(TypedDict):
     Empty if it has not."""
     diagnosis: NotRequired[str]
     """Likely problem of the last batches; empty if there is none."""
+    diagnosis_kind: NotRequired[DiagnosisKind | None]
+    """The same for programs; null if there is none, or if it only concerns the settings of the reward."""
     seconds: float
     """Duration of the run, over all resumptions."""
     tokens_per_second: float | None

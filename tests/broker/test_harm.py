@@ -1,15 +1,16 @@
 """The notice of a model that got worse names the likely cause and the best model."""
 
+import math
+
 import pytest
 from msgspec.structs import replace
 
 from gvm_stream.allocator.account import TokenAccount
 from gvm_stream.broker.evaluation import EvalRound
-from gvm_stream.broker.history.harm import harm
 from gvm_stream.broker.history.record import Record
 from gvm_stream.broker.history.rows import StepRow
+from gvm_stream.broker.history.verdict import RunFinding, verdict_of, verdict_so_far
 from gvm_stream.diagnosis import REWARD_FAILED
-from gvm_stream.display.report.conclusions import learned
 from gvm_stream.wire.messages import StepStats
 from tests.support.report_samples import report
 
@@ -29,6 +30,12 @@ USUAL = StepStats(
     entropy=0.5,
     lr=3e-4,
 )
+
+
+def harm(record):
+    """The notice of the running run, which must be that of its report."""
+    assert verdict_so_far(record) == verdict_of(report(record))
+    return verdict_so_far(record).harm
 
 
 def record_of(*solved, failure_rewards=(0.0, 0.0, 0.0), **late):
@@ -63,6 +70,7 @@ def test_the_best_model_is_a_checkpoint_only_if_that_beats_the_start():
     assert "checkpoints/best in the run directory, from batch 10, with 0.700" in harm(record_of(50, 70, 20))
     assert "the one that the run began with" in harm(record_of(50, 40, 20))
     assert "the one that the run began with" in harm(record_of(50, 52, 20))  # within its interval
+    assert [verdict_so_far(record_of(50, best, 20)).first_is_best for best in (70, 52)] == [False, True]
 
 
 def test_a_recovery_or_another_reward_ends_the_notice():
@@ -75,9 +83,9 @@ def test_a_recovery_or_another_reward_ends_the_notice():
 def test_a_fall_is_not_put_down_to_a_policy_that_has_not_moved_or_whose_reward_is_suspected():
     still, silent = record_of(50, 20), record_of(50, 0)
     still.steps = [replace(row, stats=replace(row.stats, lr=1e-9)) for row in still.steps]
-    silent.diagnosis = REWARD_FAILED
+    silent.diagnosis_kind = "reward_failed"
     for record, doubt in ((still, "The policy has hardly moved"), (silent, "The reward may have stopped working")):
-        assert harm(record).startswith("The held-out accuracy fell from 0.500")
+        assert harm(record).startswith(f"{RunFinding.UNKNOWN.value}: held-out accuracy fell from 0.500")
         assert doubt in harm(record)
         assert "learner.lr" not in harm(record)
 
@@ -85,6 +93,19 @@ def test_a_fall_is_not_put_down_to_a_policy_that_has_not_moved_or_whose_reward_i
 @pytest.mark.parametrize("solved", [20, 80])
 def test_the_report_neither_praises_nor_blames_a_policy_that_has_not_moved(solved):
     record = record_of(50, solved)
-    assert learned(report(record)).answer in ("Yes", "It got worse")
+    assert verdict_of(report(record)).finding in (RunFinding.IMPROVED, RunFinding.WORSE)
     record.steps = [replace(row, stats=replace(row.stats, lr=1e-9)) for row in record.steps]
-    assert learned(report(record)).answer == "Cannot be told"
+    assert verdict_of(report(record)).finding is RunFinding.UNKNOWN
+
+
+def test_a_report_without_the_kind_of_its_diagnosis_keeps_its_doubt_about_the_reward():
+    older = report(record_of(50, 0)) | {"diagnosis": f"something else; {REWARD_FAILED}"}
+    assert verdict_of(older).finding is RunFinding.WORSE
+    del older["diagnosis_kind"]
+    assert verdict_of(older).finding is RunFinding.UNKNOWN
+
+
+def test_a_figure_that_was_not_finite_does_not_hide_the_cause():
+    assert "the learning rate is too high" in harm(
+        record_of(50, 70, 20, loss=math.nan, lr_warning="the learning rate is too high")
+    )

@@ -2,17 +2,18 @@
 
 import json
 import math
+import re
 
 import pytest
 
 from gvm_stream.broker.evaluation import EvalRound
 from gvm_stream.broker.history.record import Record
 from gvm_stream.broker.history.rows import EvalRow
+from gvm_stream.broker.history.verdict import RunFinding, verdict_of
 from gvm_stream.cli import main
 from gvm_stream.commands.watch.directory import result_of
 from gvm_stream.display import terminal
 from gvm_stream.display.progress import Progress
-from gvm_stream.display.report.conclusions import learned
 from gvm_stream.display.report.page import render
 from gvm_stream.heldout_scores import measure_of
 from gvm_stream.verify.reward.history import GUESSED, RewardHistory
@@ -57,17 +58,19 @@ def test_the_report_and_the_best_model_have_one_measure(record, measure, best):
     assert (record.measure, measure_of(report(record)), record.best().best) == (measure, measure, best)
 
 
-@pytest.mark.parametrize(("last", "answer"), [(-7.6, "Yes"), (-7.7, "Cannot be told"), (-10.4, "It got worse")])
+@pytest.mark.parametrize(
+    ("last", "answer"), [(-7.6, RunFinding.IMPROVED), (-7.7, RunFinding.UNCHANGED), (-10.4, RunFinding.WORSE)]
+)
 def test_the_reward_must_change_by_more_than_its_interval(last, answer):
-    verdict = learned(report(history((-9, -9, last))))
-    assert verdict.answer == answer
-    assert verdict.text.startswith(f"Held-out reward went from -9.000 to {last:.3f}")
+    verdict = verdict_of(report(history((-9, -9, last))))
+    assert verdict.finding == answer
+    assert re.match(f"held-out reward (went|fell) from -9.000 to {last:.3f}", verdict.evidence)
 
 
 @pytest.mark.parametrize("rewards", [(0.5, 0.5, 0.5 + 1e-15), (0, 0, 0)])
 def test_ranks_alone_cannot_show_progress(rewards):
-    verdict = learned(report(history(rewards, error=0)))
-    assert verdict.answer == "Cannot be told"
+    verdict = verdict_of(report(history(rewards, error=0)))
+    assert verdict.finding == RunFinding.UNKNOWN
     assert "data.heldout_sets" in verdict.advice
 
 
@@ -76,8 +79,8 @@ def test_an_older_report_shows_its_reward_without_an_interval():
     del old["success_guessed"], old["heldout_reward_standard_error"]
     for row in old["history"]["evaluations"]:
         del row["reward_standard_error"]
-    assert learned(old).answer == "Cannot be told"
-    assert "from -9.000 to -3.000 in 30 batches: +6.000." in render(old, "old")
+    assert verdict_of(old).finding == RunFinding.UNKNOWN
+    assert "from -9.000 to -3.000 at batch 30 (+6.000)." in render(old, "old")
 
 
 @pytest.mark.parametrize("calls", [0, 1234])

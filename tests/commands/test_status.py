@@ -277,7 +277,7 @@ def test_a_run_that_has_ended_says_so_with_its_result(
     assert main([command, str(folder / file)]) == 0
     out, err = capsys.readouterr()
     assert r"run a\u001b has ended: interrupted" in out
-    assert "0.453 after batch 30 (0.333 after 0)" in out
+    assert "The model improved: held-out accuracy went from 0.333 to 0.453" in out
     assert "--resume" in out
     assert "\x1b" not in out
     assert err == ""

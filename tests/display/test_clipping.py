@@ -1,6 +1,6 @@
 """The summary's line on gradient clipping."""
 
-from gvm_stream.display.clipping import clipping_warning
+from gvm_stream.display.warnings import clipping_warning
 
 
 def report(limit, batches):

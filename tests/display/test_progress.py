@@ -94,6 +94,7 @@ def test_run_and_the_separate_allocator_end_with_the_same_short_summary(capsys, 
     folder = tmp_path / ("a long name " * 12).strip()
     (folder / "checkpoints/step-000030").mkdir(parents=True)
     (folder / "report.json").write_bytes(msgspec.json.encode(report()))
+    (folder / "report.html").touch()
     plain().summary(report(), folder)
     text = capsys.readouterr().out
     text = text[text.index("\n\n") + 1 :]
@@ -159,7 +160,7 @@ def test_the_summary_of_a_run_that_trained_nothing_is_whole(capsys: pytest.Captu
     tokens = {**dict.fromkeys(TOKENS, 0), "generated": 0}
     plain().summary(report(Record(), tokens=tokens, rollouts={}, seconds=0.0), Path("runs/a"))
     text = capsys.readouterr().out
-    assert "Whether the model improved is not known." in text
+    assert "Whether the model improved is not known:" in text
     assert "0 batches and 0 generated tokens" in text
 
 

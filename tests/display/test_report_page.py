@@ -24,6 +24,7 @@ from transformers import AutoTokenizer
 
 from gvm_stream.broker.history.record import Record
 from gvm_stream.broker.history.rows import SetRow
+from gvm_stream.broker.history.verdict import RunFinding, verdict_of
 from gvm_stream.broker.rollout_log import LoggedRollout, LoggedRound, RolloutLog
 from gvm_stream.cli import main
 from gvm_stream.config import ModelSection
@@ -32,12 +33,14 @@ from gvm_stream.data.prompts import Prompt, PromptSet
 from gvm_stream.data.store import save_prompt_set
 from gvm_stream.dependencies.own_version import own_version
 from gvm_stream.display.report import charts, file
+from gvm_stream.display.report.answers import answers
 from gvm_stream.display.report.charts import Series
-from gvm_stream.display.report.conclusions import allocation_helps, bottleneck, collapsed, learned, sound
+from gvm_stream.display.report.conclusions import allocation_helps, bottleneck
+from gvm_stream.display.report.curves import speed_curves
 from gvm_stream.display.report.objective import POINTS, implied
-from gvm_stream.display.report.page import _curves, render
+from gvm_stream.display.report.page import render
 from tests.support import ROOT
-from tests.support.browser import check_looks
+from tests.support.browser import browser, check_looks
 from tests.support.command_line import error_of
 from tests.support.report_samples import ALLOCATION, CONFIG, GAIN, TOKENS, eval_row, record, report, step_row
 from tests.support.status_samples import NOISE
@@ -55,31 +58,31 @@ def evaluated(*accuracies: float, error: float = 0.014) -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("accuracies", "answer"),
     [
-        ((0.3, 0.4), "Yes"),
-        ((0.4, 0.3), "It got worse"),
-        ((0.3, 0.32), "Cannot be told"),
-        ((0.3, math.nan), "Cannot be told"),
-        ((0.3,), "Cannot be told"),
-        ((), "Cannot be told"),
+        ((0.3, 0.4), RunFinding.IMPROVED),
+        ((0.4, 0.3), RunFinding.WORSE),
+        ((0.3, 0.32), RunFinding.UNCHANGED),
+        ((0.3, math.nan), RunFinding.UNKNOWN),
+        ((0.3,), RunFinding.UNKNOWN),
+        ((), RunFinding.UNKNOWN),
     ],
 )
-def test_it_has_learned_only_where_the_interval_says_so(accuracies: tuple[float, ...], answer: str) -> None:
-    assert learned(evaluated(*accuracies)).answer == answer
+def test_it_has_learned_only_where_the_interval_says_so(accuracies: tuple[float, ...], answer: RunFinding) -> None:
+    assert verdict_of(evaluated(*accuracies)).finding is answer
 
 
 def test_an_interrupted_run_is_judged_by_its_last_evaluation() -> None:
-    text = learned(evaluated(0.3, 0.35, 0.4, math.nan)).text
-    assert "from 0.300 to 0.400 in 20 batches: +0.100 (95 % interval +0.061 to +0.139" in text
+    text = verdict_of(evaluated(0.3, 0.35, 0.4, math.nan)).text
+    assert "from 0.300 to 0.400 at batch 20 (+0.100; 95 % interval +0.061 to +0.139" in text
 
 
 @pytest.mark.parametrize(
     ("gain", "answer"),
     [
-        ({"gain": 1.3, "low": 1.1, "high": 1.6}, "More signal"),
+        ({"gain": 1.3, "low": 1.1, "high": 1.6}, "More signal to learn from"),
         ({"gain": 1.03, "low": 1.01, "high": 1.05}, "Little difference"),
         ({"gain": 0.97, "low": 0.95, "high": 0.99}, "Little difference"),
-        ({"gain": 0.7, "low": 0.5, "high": 0.9}, "Less signal"),
-        ({"gain": 1.0, "low": 0.9, "high": 1.1}, "Cannot be told"),
+        ({"gain": 0.7, "low": 0.5, "high": 0.9}, "Less signal to learn from"),
+        ({"gain": 1.0, "low": 0.9, "high": 1.1}, "No gain is shown"),
         ({"gain": None, "low": None, "high": None}, "Not measured"),
     ],
 )
@@ -133,50 +136,85 @@ def test_the_bottleneck_is_who_was_waited_for(waited: float | None, verifier: fl
 @pytest.mark.parametrize(
     ("changes", "said"),
     [
-        ({"outcome": "failed", "reason": "no progress for 300 s"}, "The run failed: no progress for 300 s."),
+        ({"outcome": "failed", "reason": "no progress for 300 s"}, "No progress for 300 s."),
         ({"conserved": False}, "does not add up"),
         ({"engine_tokens_unaccounted": 7}, "7 tokens"),
         ({"history": Record(steps=[step_row(0, effective_sample_size=0.2)])}, "fell to 0.20"),
-        (
-            {"history": Record(steps=[msgspec.structs.replace(step_row(0), trained=False)])},
-            "1 of 1 batches were skipped",
-        ),
     ],
 )
-def test_whatever_makes_a_run_unsound_is_reported(changes: dict[str, Any], said: str) -> None:
-    assert sound(report()).answer == "Yes"
-    verdict = sound(report(**changes))
-    assert verdict.answer == "Not quite"
-    assert said in verdict.text
+def test_whatever_has_gone_wrong_is_the_first_thing_to_change(changes: dict[str, Any], said: str) -> None:
+    assert answers(report())[-1].tone == "good"
+    change = answers(report(**changes))[-1]
+    assert change.tone == "bad"
+    assert said in change.points[0]
 
 
-def with_entropies(*entropies: float) -> dict[str, Any]:
-    return report(Record(steps=[step_row(i, entropy=entropy) for i, entropy in enumerate(entropies)]))
+def test_a_diagnosis_that_has_stopped_the_run_is_said_once_and_commands_are_set_as_code() -> None:
+    failed = report(outcome="failed", reason="no gradient; see `gvm-stream rollouts` for `<b>`")
+    page = render(failed | {"diagnosis": "see `gvm-stream rollouts`"}, "a run")
+    assert "<li>No gradient; see <code>gvm-stream rollouts</code> for `&lt;b&gt;`.</li></ul>" in page
+
+
+def test_skipped_batches_are_counted() -> None:
+    skipped = Record(steps=[msgspec.structs.replace(step_row(0), trained=False)])
+    assert "<td>batches skipped</td><td>1</td>" in render(report(skipped), "a run")
+
+
+def with_entropies(*entropies: float) -> str:
+    steps = [step_row(i, entropy=entropy) for i, entropy in enumerate(entropies)]
+    return " ".join(answers(report(Record(steps=steps)))[-1].points)
 
 
 def test_a_collapse_of_entropy_is_told_with_what_it_means_and_what_to_do() -> None:
-    verdict = collapsed(with_entropies(*[0.5] * 5, *[0.01] * 5))
-    assert (verdict.answer, verdict.tone) == ("Yes", "bad")
-    assert "from 0.5 to 0.01 nats per token. The samples of a prompt are now nearly the same" in verdict.text
-    assert "learner.entropy_bonus" in verdict.advice
-    assert collapsed(with_entropies(*[0.5] * 5, *[0.1] * 5)).answer == "No"
-    assert collapsed(with_entropies(*[0.0] * 10)).answer == "Not measured"
+    said = with_entropies(*[0.5] * 5, *[0.01] * 5)
+    assert "from 0.5 to 0.01 nats per token. The samples of a prompt are now nearly the same" in said
+    assert "learner.entropy_bonus" in said
+    assert "collapsed" not in with_entropies(*[0.5] * 5, *[0.1] * 5) + with_entropies(*[0.0] * 10)
 
 
-def test_too_few_batches_give_no_all_clear() -> None:
-    assert collapsed(with_entropies(0.5, 0.4, 0.01, 0.001)).answer == "Cannot be told"
-    assert sound(report(Record())).answer == "Cannot be told"
+def test_a_run_without_a_result_gets_no_all_clear() -> None:
+    assert answers(report(Record()))[-1].tone == "unclear"
+
+
+def test_a_fall_is_answered_with_its_cause_and_without_advice_on_speed() -> None:
+    learned, _, _, change = answers(evaluated(0.4, 0.3))
+    assert (learned.tone, change.tone, change.points) == ("bad", "bad", [])
+    assert change.text.startswith("Likely cause: ")
+
+
+def test_a_single_run_claims_no_saving() -> None:
+    saved = answers(report(tokens={**TOKENS, "left_out": 20_000, "generated": 266_000}))[1]
+    assert "One run cannot tell" in saved.advice
+    assert saved.points == ["Subsampling spared the learner 20% of the tokens that had a gradient."]
+
+
+def with_rows(*causes: str) -> dict[str, Any]:
+    row = {"why": "a reason", "prompt": "How much is it? " * 12, "answer": "14", "rejected_answer": "4"}
+    return report() | {"rows_to_check": [row | {"id": f"train-{n}", "cause": one} for n, one in enumerate(causes)]}
+
+
+@pytest.mark.parametrize(
+    ("causes", "answer", "shown"),
+    [
+        (["hard"] * 20, "No row stands out", 0),
+        (["set_aside", "wrong_gold", "hard"], "2 rows", 2),
+        (["wrong_gold"] * 20, "20 rows or more", 3),
+    ],
+)
+def test_rows_that_are_merely_hard_need_no_look(causes: list[str], answer: str, shown: int) -> None:
+    rows = answers(with_rows(*causes))[2]
+    assert (rows.answer, len(rows.points)) == (answer, shown)
 
 
 def test_several_samples_of_a_single_prompt_show_no_learning() -> None:
     rows = [eval_row(10 * i, p, math.sqrt(p * (1 - p))) for i, p in enumerate((0, 0.875))]
-    assert learned(report(Record(evaluations=rows))).answer == "Cannot be told"
+    assert verdict_of(report(Record(evaluations=rows))).finding is RunFinding.UNKNOWN
 
 
 def test_intervals_of_shares_stay_in_the_possible_range() -> None:
     chart = charts.line_chart("", "", [1, 2, 3], [Series("", [0.1, 0.5, 0.9], [0.3] * 3)], shares=True)
     assert [row[1] for row in chart.rows] == ["0.1 (0 to 0.4)", "0.5 ± 0.3", "0.9 (0.6 to 1)"]
-    assert "to +1.000" in learned(evaluated(0.05, 0.95, error=0.1)).text
+    assert "to +1.000" in verdict_of(evaluated(0.05, 0.95, error=0.1)).text
 
 
 # --- objective ---
@@ -334,7 +372,8 @@ def test_every_run_has_a_page_that_is_whole_and_needs_nothing_else(content: dict
 def test_all_that_was_asked_for_is_on_the_page() -> None:
     page = render(report(), "a run")
     for words in (
-        "Did it learn?", "Does allocation help?", "What held it up?", "Was it sound?", "Did entropy collapse?",
+        "Did it learn?", "What did allocation save?", "Which rows need a look?", "What should change next?",
+        "What held it up?",
         "Where the tokens went", "Held-out accuracy by tokens", "Held-out accuracy by updates", "Held-out pass@k",
         "Entropy", "Loss", "Gradient norm", "Effective sample size",
         "Mismatch", "Lag", "Gradient variance", "Noise scale", "Group size by difficulty", "Implied objective",
@@ -365,7 +404,7 @@ def test_a_report_of_before_pass_at_k_and_entropy_were_kept_still_has_its_page()
             del row["stats"][name]
     page = render(old, "a run")
     assert "Not measured: it takes two samples of a prompt" in page
-    assert "There are no two batches with the policy&#39;s entropy." in page
+    assert re.search(r"<h3>Entropy</h3>\s*</figcaption>\s*<p class=\"note\">Nothing was measured", page)
 
 
 def test_samples_of_the_evaluations_are_on_the_page(tmp_path: Path) -> None:
@@ -569,6 +608,17 @@ def test_the_page_opens_offline_in_light_and_dark_on_desktops_and_phones(tmp_pat
     check_looks(path, tmp_path / "profile")
 
 
+def test_the_first_screen_has_the_four_answers_and_only_six_charts_are_unfolded(tmp_path: Path) -> None:
+    path = tmp_path / "report.html"
+    path.write_text(render(with_rows(*["wrong_gold"] * 20), "a run"))
+    with browser(tmp_path / "profile") as page:
+        page.open(path, width=1280, dark=False)
+        bottoms = page.evaluate("[...document.querySelectorAll('.answers > *')].map(e => e.offsetTop + e.offsetHeight)")
+        unfolded = page.evaluate("[...document.querySelectorAll('figure')].filter(e => e.checkVisibility()).length")
+    assert (len(bottoms), unfolded) == (4, 6)
+    assert max(bottoms) <= 720
+
+
 def test_rows_that_are_left_out_are_on_the_page_as_text() -> None:
     entry = {"reason": "conflict", "split": "train", "rows": 2, "text": "2 train rows left out (<b>)"}
     assert "<li>2 train rows left out (&lt;b&gt;)</li>" in render(report(left_out=[entry]), "run")
@@ -585,5 +635,5 @@ def test_the_start_of_a_run_is_in_neither_throughput_nor_the_time_of_a_batch() -
     for row in content["history"]["steps"]:
         row.update(seconds=300 + 2 * row["step"], generated=500 * row["step"])
         row["stats"]["wait_seconds"] = 1 if row["step"] else 300
-    last_column = {chart.title: {row[-1] for row in chart.rows} for chart in _curves(content)}
+    last_column = {chart.title: {row[-1] for row in chart.rows} for chart in speed_curves(content)}
     assert (last_column["Throughput"], last_column["Time of a batch"]) == ({"-", "250"}, {"-", "1"})

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from gvm_stream.allocator.stop_reasons import STOPS
 from gvm_stream.allocator.types import Exit
 from gvm_stream.display.allocation import summary_rows
-from gvm_stream.display.report.sampling import sampling_charts
+from gvm_stream.display.report.census import sampling_charts
 from tests.support import ROOT
 from tests.support import scripted_peers as peers
 

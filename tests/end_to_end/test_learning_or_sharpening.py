@@ -6,10 +6,11 @@ import pytest
 from msgspec.structs import replace
 
 from gvm_stream.api.train import _result
+from gvm_stream.broker.history.verdict import RunFinding, verdict_of
 from gvm_stream.cli import main
 from gvm_stream.config import EvalSection
 from gvm_stream.display.progress import Progress
-from gvm_stream.display.report.conclusions import learned
+from gvm_stream.display.report.answers import learned
 from gvm_stream.heldout_scores import paired_change
 from tests.support import scripted_peers as peers
 
@@ -39,18 +40,18 @@ def finished(monkeypatch):
 @pytest.mark.parametrize(
     ("sampled", "greedy", "answer"),
     [
-        ((17, 31), (40, 39), "Only when sampled"),
-        ((17, 31), (25, 32), "Yes"),  # unpaired errors would hide this rise
-        ((5, 45), (40, 47), "Yes"),
-        ((17, 18), (25, 26), "Cannot be told"),
-        ((17, 16), (40, 20), "It got worse"),
-        ((30, 10), (20, 40), "Only when greedy"),
+        ((17, 31), (40, 39), RunFinding.ONLY_SAMPLED),
+        ((17, 31), (25, 32), RunFinding.IMPROVED),  # unpaired errors would hide this rise
+        ((5, 45), (40, 47), RunFinding.IMPROVED),
+        ((17, 18), (25, 26), RunFinding.UNCHANGED),
+        ((17, 16), (40, 20), RunFinding.WORSE),
+        ((30, 10), (20, 40), RunFinding.ONLY_GREEDY),
     ],
 )
 def test_every_reader_gives_both_accuracies_and_says_if_only_the_sampled_one_rose(
     finished, sampled, greedy, answer, tmp_path, capsys
 ):
-    report, sharper = finished(sampled, greedy), answer == "Only when sampled"
+    report, sharper = finished(sampled, greedy), answer == RunFinding.ONLY_SAMPLED
     (tmp_path / "checkpoints" / "step-000002").mkdir(parents=True)
     (tmp_path / "report.json").write_bytes(msgspec.json.encode(report))
     result, figures = _result(tmp_path), [solved / 50 for solved in (*sampled, *greedy)]
@@ -60,24 +61,19 @@ def test_every_reader_gives_both_accuracies_and_says_if_only_the_sampled_one_ros
         result.greedy_accuracy_before,
         result.greedy_accuracy_after,
     ] == figures
-    assert (result.only_sampled_rose, learned(report).answer) == (sharper, answer)
+    assert (result.only_sampled_rose, verdict_of(report).finding) == (sharper, answer)
     assert result.changes["greedy_accuracy"]["mean"] == pytest.approx(figures[3] - figures[2])
     assert report["heldout_samples"] == [[100, 100]] * 2
     intervals = ["{low:+.3f} to {high:+.3f}".format_map(change) for change in result.changes.values()]
     Progress(peers.config(), tmp_path, plain=True).summary(report, tmp_path)
     summary = capsys.readouterr().out
-    assert (
-        summary.partition("\n\n")[2].partition(":")[0]
-        == {
-            "Yes": "The model improved",
-            "Cannot be told": "The model did not measurably improve",
-            "It got worse": "The model got worse",
-            "Only when sampled": "The model improved only when sampled",
-            "Only when greedy": "The model improved only with greedy decoding",
-        }[answer]
-    )
+    assert summary.partition("\n\n")[2].partition(":")[0] == answer.value
+    card = learned(verdict_of(report))
+    assert card.answer == answer.value
+    assert main(["status", str(tmp_path)]) == 0
+    assert capsys.readouterr().out.splitlines()[1].startswith(f"{answer.value}:")
     assert main(["compare", str(tmp_path)]) == 0
-    for text in (summary, capsys.readouterr().out, " ".join(learned(report))):
+    for text in (summary, capsys.readouterr().out, " ".join([card.text, *card.points])):
         assert all(part in " ".join(text.split()) for part in (*intervals, *(f"{one:.3f}" for one in figures)))
         assert ("sharpening" in text) == (sharper or sampled == (5, 45))
 
@@ -85,11 +81,11 @@ def test_every_reader_gives_both_accuracies_and_says_if_only_the_sampled_one_ros
 @pytest.mark.parametrize(
     ("sampled", "greedy", "entropy", "grouped", "answer"),
     [
-        pytest.param((17, 38), (12, 12), 0.5, True, "Yes", id="reward for variety"),
-        pytest.param((17, 38), (20, 5), 0.5, True, "Yes", id="variety at the cost of equal responses"),
-        pytest.param((5, 38), (12, 12), 0.5, False, "Only when sampled", id="sampled passes greedy"),
-        pytest.param((17, 31), (40, 39), 2.0, True, "Only when sampled", id="entropy rises"),
-        pytest.param((17, 23), (30, 34), 0.5, False, "Only when sampled", id="greedy may have risen as much"),
+        pytest.param((17, 38), (12, 12), 0.5, True, RunFinding.IMPROVED, id="reward for variety"),
+        pytest.param((17, 38), (20, 5), 0.5, True, RunFinding.IMPROVED, id="variety at the cost of equal responses"),
+        pytest.param((5, 38), (12, 12), 0.5, False, RunFinding.ONLY_SAMPLED, id="sampled passes greedy"),
+        pytest.param((17, 31), (40, 39), 2.0, True, RunFinding.ONLY_SAMPLED, id="entropy rises"),
+        pytest.param((17, 23), (30, 34), 0.5, False, RunFinding.ONLY_SAMPLED, id="greedy may have risen as much"),
     ],
 )
 def test_no_reader_claims_sharpening_against_the_figures(
@@ -100,10 +96,10 @@ def test_no_reader_claims_sharpening_against_the_figures(
         row["stats"]["entropy"] = value
     (tmp_path / "checkpoints" / "step-000002").mkdir(parents=True)
     (tmp_path / "report.json").write_bytes(msgspec.json.encode(report))
-    assert (learned(report).answer, _result(tmp_path).only_sampled_rose) == (answer, answer != "Yes")
+    assert (verdict_of(report).finding, _result(tmp_path).only_sampled_rose) == (answer, answer != RunFinding.IMPROVED)
     Progress(peers.config(), tmp_path, plain=True).summary(report, tmp_path)
     assert main(["compare", str(tmp_path)]) == 0
-    assert "sharpening" not in capsys.readouterr().out + learned(report).advice
+    assert "sharpening" not in capsys.readouterr().out + verdict_of(report).text
 
 
 @pytest.mark.parametrize(
@@ -111,7 +107,7 @@ def test_no_reader_claims_sharpening_against_the_figures(
     [
         ((17, 16), (40, 20), "greedy held-out accuracy fell from 0.800 to 0.400"),
         ((17, 31), (40, 20), "greedy held-out accuracy fell from 0.800 to 0.400"),
-        ((40, 20), (40, 39), "its held-out accuracy fell from 0.800 to 0.400"),
+        ((40, 20), (40, 39), ": held-out accuracy fell from 0.800 to 0.400"),
         ((30, 10), (20, 40), ""),
         ((17, 16), (40, 39), ""),
     ],
@@ -124,6 +120,9 @@ def test_result_summary_and_log_say_if_the_model_got_worse(finished, sampled, gr
     for text in (_result(tmp_path).harm, " ".join(capsys.readouterr().out.split()), caplog.text):
         assert fall in text
         assert ("The best model is the one that the run began with" in text) == bool(fall)
+    assert (learned(verdict_of(report)).answer == "The model got worse") == bool(fall)
+    assert main(["compare", str(tmp_path)]) == 0
+    assert ("The model got worse" in capsys.readouterr().out) == bool(fall)
 
 
 @pytest.mark.parametrize("solved", [(0, 3), (4, 0)])
@@ -134,7 +133,7 @@ def test_the_interval_of_a_change_in_accuracy_ends_at_one(finished, solved):
 
 @pytest.mark.parametrize("grouped", [False, True])
 def test_a_reward_of_zero_is_put_down_to_ranking_only_if_it_sees_groups(finished, grouped):
-    assert ("rank" in learned(finished((0, 0), (0, 0)) | {"judged_in_groups": grouped}).advice) == grouped
+    assert ("rank" in verdict_of(finished((0, 0), (0, 0)) | {"judged_in_groups": grouped}).advice) == grouped
 
 
 def test_a_single_held_out_prompt_gives_no_default_target(finished, tmp_path, capsys):
@@ -145,9 +144,9 @@ def test_a_single_held_out_prompt_gives_no_default_target(finished, tmp_path, ca
 
 @pytest.mark.parametrize("solved", [(0, 1), (1, 0)])
 def test_a_single_held_out_prompt_gives_no_verdict(finished, solved):
-    verdict = learned(finished(solved, solved, prompts=1))
-    assert verdict.answer == "Cannot be told"
-    assert "interval" not in verdict.text
+    verdict = verdict_of(finished(solved, solved, prompts=1))
+    assert verdict.finding is RunFinding.UNKNOWN
+    assert "interval" not in verdict.evidence
 
 
 @pytest.mark.parametrize("prompts", [4, 32, 300])

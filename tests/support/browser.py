@@ -115,6 +115,7 @@ def check_looks(path: Path, profile: Path) -> str:
         for width in (1280, 360):
             for dark in (False, True):
                 page.open(path, width=width, dark=dark)
+                page.evaluate("document.querySelectorAll('details.topic').forEach(one => one.open = true)")
                 looks[width, dark] = page.screenshot(), page.evaluate(BACKGROUND)
                 assert page.evaluate("document.documentElement.scrollWidth") == width
                 assert page.evaluate(SMALLEST_TEXT) >= 10

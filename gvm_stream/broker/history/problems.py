@@ -6,12 +6,8 @@ from gvm_stream.broker.evaluation import EvalRound
 from gvm_stream.broker.history.record import Record
 from gvm_stream.config import Config
 from gvm_stream.diagnosis import (
-    ALL_ACCEPTED,
     COMPARED,
-    DIVERGED,
     MIN_RESPONSES,
-    NONE_ACCEPTED,
-    REWARD_FAILED,
     SEVERAL,
     TRUNCATED_SHARE,
     diagnosis,
@@ -19,14 +15,17 @@ from gvm_stream.diagnosis import (
     fallen_reward,
     has_collapsed,
     has_moved,
+    in_words,
     is_still,
 )
 from gvm_stream.verify.verdict import TIMEOUT
+from gvm_stream.wire.report import DiagnosisKind
 
 MIN_JUDGED = 64
 """Number of responses after which a verifier that has scored hardly any of them is taken for broken."""
 HOPELESS_SHARE = 0.9
 MIN_TIMEOUTS = 8
+COLLAPSES = ("diverged", "diverged_truncated", "reward_failed")
 NO_SHARE = (
     "run.target_accuracy = {:g} cannot end this run: success is only guessed, so the mean reward is its score, and "
     "that is above 1; set verifier.success_threshold"
@@ -55,15 +54,15 @@ def reward_problem(record: Record, config: Config) -> str:
 
 def diagnose(record: Record, max_tokens: int, of_rewards: str = "", overlong: str = "wrong") -> str:
     """Look for faults that the last batches share. Return what is likely wrong if that is new in this run, and an
-    empty text otherwise. `of_rewards` is a problem with the rewards; the others are those of `diagnosis`."""
+    empty text otherwise. `of_rewards` is a problem with the rewards; the others are those of `in_words`."""
     batches, first = record.first_and_last(record.reward_since), record.accuracy_at(0)
-    found = diagnosis(batches, max_tokens, overlong, guessed=record.success_guessed)
+    kind = diagnosis(batches, overlong, guessed=record.success_guessed)
     few = sum(one.groups for one in batches) < MIN_RESPONSES
-    if found in (NONE_ACCEPTED, ALL_ACCEPTED) and few and (record.reward_since or (first and 0 < first.accuracy < 1)):
-        found = ""  # a few small batches may be alike by chance
-    found = _both(of_rewards, found)
-    if len(batches) >= SEVERAL or found:  # until then, the first evaluation says more
-        record.diagnosis = found
+    were_mixed = record.reward_since or (first and 0 < first.accuracy < 1)
+    if kind in ("none_accepted", "all_accepted") and few and were_mixed:
+        kind = None  # a few small batches may be alike by chance
+    if len(batches) >= SEVERAL or of_rewards:  # until then, the first evaluation says more
+        record.diagnosis_kind, record.diagnosis = kind, _both(of_rewards, in_words(kind, max_tokens, overlong))
     return _new_diagnosis(record)
 
 
@@ -73,32 +72,37 @@ def diagnose_evaluation(
     """Look for faults in the responses of an evaluation, as `diagnose` does for batches."""
     if not result.complete:
         return ""
+    kind: DiagnosisKind | None
     if result.step == 0:
-        record.diagnosis = _both(
-            of_rewards,
-            evaluation_diagnosis(result.rewards, result.accuracy, result.truncated, max_tokens, overlong),
-        )
+        kind = evaluation_diagnosis(result.rewards, result.accuracy, result.truncated, overlong)
     elif record.rewards.compared_late:
-        record.diagnosis = of_rewards
-    elif (
-        (first := record.accuracy_at(0))
-        and not (DIVERGED in record.diagnosis or REWARD_FAILED in record.diagnosis)
+        kind = None
+    elif record.diagnosis_kind not in COLLAPSES and _has_collapsed(record, result):
+        kind = "diverged" if _has_moved(record, result) else "reward_failed"
+    else:
+        return _new_diagnosis(record)
+    record.diagnosis_kind, record.diagnosis = kind, _both(of_rewards, in_words(kind, max_tokens, overlong))
+    return _new_diagnosis(record)
+
+
+def _has_collapsed(record: Record, result: EvalRound) -> bool:
+    """Return whether the successes of the first evaluation have collapsed, and the reward has fallen with them."""
+    first, prompts = record.accuracy_at(0), result.num_prompts
+    return (
+        first is not None
         and result.reward < first.mean_reward - (first.reward_standard_error or 0)
         and result.reward <= fallen_reward(first.mean_reward, record.success_guessed)
-    ):
-        prompts = result.num_prompts
-        if has_collapsed(first.accuracy * prompts, prompts, result.accuracy * prompts, prompts):
-            record.diagnosis = _both(of_rewards, DIVERGED if _has_moved(record, result) else REWARD_FAILED)
-    return _new_diagnosis(record)
+        and has_collapsed(first.accuracy * prompts, prompts, result.accuracy * prompts, prompts)
+    )
 
 
 def _has_moved(record: Record, result: EvalRound) -> bool:
     """Return whether a collapsed evaluation shows another policy, and not a reward that has just failed."""
     batches = [row.stats for row in record.steps[: result.step]]
-    last = -min(SEVERAL - 1, len(batches) - 1) or len(batches)  # more failed batches are diagnosed themselves
+    split = max(1, len(batches) - (SEVERAL - 1))  # more failed batches than these are diagnosed themselves
     warned = any(stats.lr_warning for stats in batches[-1:])
     truncated = result.truncated >= TRUNCATED_SHARE * len(result.rewards)
-    changed = has_moved(batches[:last][-COMPARED:], batches[last:])
+    changed = has_moved(batches[:split][-COMPARED:], batches[split:])
     return not is_still(batches) and (warned or truncated or changed or any(result.accepted))
 
 

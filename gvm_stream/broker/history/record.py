@@ -19,6 +19,7 @@ from gvm_stream.broker.history.variance import VarianceHistory
 from gvm_stream.heldout_scores import Measure, choose_measure, paired_change, target_score
 from gvm_stream.verify.reward.history import PartMeans, RewardHistory
 from gvm_stream.wire.messages import Evaluated, StepDone, StepStats
+from gvm_stream.wire.report import DiagnosisKind
 
 MAX_REASONS = 20
 OTHER_REASONS = "other reasons"
@@ -44,6 +45,7 @@ class Record(msgspec.Struct):
     """True once the policy's entropy has collapsed, even if it rises again."""
     diagnosis: str = ""
     """Likely problem of the last batches; empty if there is none."""
+    diagnosis_kind: DiagnosisKind | None = None
     diagnosed: list[str] = []
     """Every diagnosis made so far in the run."""
     judged: int = 0
@@ -94,7 +96,7 @@ class Record(msgspec.Struct):
         """Note that later batches and evaluations have another reward."""
         self.supersede()
         self.reward_since, self.rewards = len(self.steps), RewardHistory()
-        self.diagnosis, self.diagnosed = "", []
+        self.diagnosis, self.diagnosis_kind, self.diagnosed = "", None, []
 
     @property
     def superseded(self) -> int:
@@ -132,8 +134,19 @@ class Record(msgspec.Struct):
         time, and None otherwise."""
         parts = self.rewards.parts.pop(done.step, PartMeans()).means()
         variance = self.variance.add(meter or VarianceMeter(), done.stats.variance, uniform)
-        figures = generated, rollouts, done.stats, census, parts, variance
-        self.steps.append(StepRow(done.step, done.version, done.trained, round(seconds, 3), *figures))
+        row = StepRow(
+            step=done.step,
+            version=done.version,
+            trained=done.trained,
+            seconds=round(seconds, 3),
+            generated=generated,
+            rollouts=rollouts,
+            stats=done.stats,
+            census=census,
+            parts=parts,
+            variance=variance,
+        )
+        self.steps.append(row)
         self.groups += done.stats.groups
         self.trained_tokens += done.stats.computed_tokens
         for state, tokens in census.spent_tokens.items() if census else ():

@@ -85,6 +85,7 @@ def build_report(
         "without_verdict": record.without_verdict,
         "reward_errors": record.reward_errors,
         "diagnosis": record.diagnosis,
+        "diagnosis_kind": record.diagnosis_kind,
         "judge": {"calls": record.judge_calls, "tokens": record.judge_tokens},
         "seconds": round(seconds, 3),
         "tokens_per_second": round(tokens["generated"] / seconds, 1) if seconds > 0 else None,

@@ -81,7 +81,8 @@ def unsolved(position: int, failures: int, repeats: int, a: float, b: float) -> 
     if odds >= LIKELY and repeats >= MIN_REPEATS:
         why = f"the same answer was rejected in {repeats} of {failures} rollouts, and {similar}"
         return Suspect(position, "wrong_gold", why, odds)
-    return Suspect(position, "hard", f"no success in {failures} rollout{'s' * (failures > 1)}, and {similar}", odds)
+    rollouts = "1 rollout" if failures == 1 else f"{failures} rollouts"
+    return Suspect(position, "hard", f"no success in {rollouts}, and {similar}", odds)
 
 
 def _odds(failures: int, repeats: int, a: float, b: float) -> float:

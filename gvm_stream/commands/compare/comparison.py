@@ -38,7 +38,7 @@ def compare(
         evaluations = [(row.accuracy, row.reward) for run in runs for row in run.evaluations]
         measure = choose_measure(evaluations, guessed=any(run.success_guessed for run in runs))
     runs = [run.by_reward() for run in runs] if measure == "reward" else runs
-    greedy = all(run.greedy_points and measure not in run.greedy_misleads for run in runs)
+    greedy = all(run.greedy_can_judge(measure) for run in runs)
     runs = [msgspec.structs.replace(run, judged_greedily=greedy) for run in runs]
     if not (counts_training := all(run.counts_training for run in runs)):
         runs = [run.without_training() for run in runs]

@@ -29,7 +29,8 @@ def _lead(comparison: RunComparison, number: int, cost: Cost) -> Conclusion:
     first, arm, at = comparison.arms[0], comparison.arms[number - 1], comparison.equal(cost)
     question, lead = f"Is arm {number} better than arm 1 at equal {COST_NAME[cost]}?", arm.leads[cost]
     mean, half = lead["mean"], lead["half_width"]
-    text = f"At {COST_TEXT[cost](at)}{' tokens' * (cost == 'tokens')}, its {comparison.score} differs by {mean:+.3f}"
+    spent = f"{COST_TEXT[cost](at)} tokens" if cost == "tokens" else COST_TEXT[cost](at)
+    text = f"At {spent}, its {comparison.score} differs by {mean:+.3f}"
     if half is None or _has_one_seed(first, arm):
         return Conclusion(question, "Cannot be told", "unclear", f"{text}. {ONE_SEED}")
     text += f" ({mean - half:+.3f} to {mean + half:+.3f})."
@@ -49,7 +50,7 @@ def _saving(comparison: RunComparison, number: int, cost: Cost) -> Conclusion:
     if needed is None or needed.ratio is None:
         text = f"Some runs never reach the {target}, or begin above it." if needed else "There is no target."
         return Conclusion(question, "Cannot be told", "unclear", text)
-    times = "at least " * needed.at_least + ratio_text(needed.ratio)
+    times = f"at least {ratio_text(needed.ratio)}" if needed.at_least else ratio_text(needed.ratio)
     text = f"To reach the {target}, arm 1 needs {times} times as {much} as arm {number}."
     if needed.ratio["interval"] is None or _has_one_seed(first, arm):
         return Conclusion(question, "Cannot be told", "unclear", f"{text} {ONE_SEED}")

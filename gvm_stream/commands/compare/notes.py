@@ -44,7 +44,8 @@ def about_measures(runs: Sequence[ComparedRun], measure: Measure) -> Iterator[st
 
 
 def _about_measures(run: ComparedRun, measure: Measure) -> Iterator[str]:
-    if note := run.greedy_notes.get(measure):
+    verdict = run.verdicts.get(measure)
+    if verdict and (note := verdict.harm or verdict.note):
         yield note
     if not run.greedy_points:
         yield f"Without greedy evaluations, all runs are judged by sampled {measure}, which sharpening raises too."

@@ -10,7 +10,7 @@ from gvm_stream.commands.compare.conclusions import conclusions
 from gvm_stream.commands.compare.intervals import MeanInterval
 from gvm_stream.commands.compare.result import RunComparison
 from gvm_stream.commands.compare.runs import Cost
-from gvm_stream.display.report.charts import Chart, Series, curves_chart, line_chart, unmeasured
+from gvm_stream.display.report.charts import Chart, Series, curves_chart, pass_at_k_chart
 from gvm_stream.display.report.template import fill
 from gvm_stream.display.terminal import clock, count, share
 
@@ -22,17 +22,19 @@ def render(comparison: RunComparison) -> str:
         for label, arm in zip(tables.labels(comparison), comparison.arms, strict=True)
         for run in arm.runs
     ]  # fmt: skip
+    curves = [
+        _accuracy(comparison, "tokens", f"Held-out {comparison.score} by tokens", comparison.token_name),
+        _accuracy(comparison, "seconds", f"Held-out {comparison.score} by time", "seconds"),
+    ]
+    if tables.has_pass_at_k(comparison):
+        curves.append(_pass_at_k(comparison))
     return fill(
         "compare/page.html",
         name=" against ".join(arm.name for arm in comparison.arms) if len(comparison.arms) < 4 else "Comparison",
         conclusions=conclusions(comparison),
         notes=comparison.notes,
         results=tables.results(comparison),
-        charts=[
-            _accuracy(comparison, "tokens", f"Held-out {comparison.score} by tokens", comparison.token_name),
-            _accuracy(comparison, "seconds", f"Held-out {comparison.score} by time", "seconds"),
-            *[_pass_at_k(comparison)] * tables.has_pass_at_k(comparison),
-        ],
+        curves=curves,
         keys=tables.keys(comparison),
         runs=runs,
         legend=tables.legend(comparison),
@@ -44,22 +46,21 @@ def _accuracy(comparison: RunComparison, cost: Cost, title: str, x_label: str) -
     for label, arm in zip(tables.labels(comparison), comparison.arms, strict=True):
         x = arm.evaluated_at(cost)
         curves.append((x, _series(label, [arm.accuracy_at(cost, at) for at in x])))
-    note = "Means over seeds. Bars: 95 % intervals." + " Dashed: the target." * (comparison.target_accuracy is not None)
+    note = "Means over seeds. Bars: 95 % intervals."
+    if comparison.target_accuracy is not None:
+        note += " Dashed: the target."
     return curves_chart(
         title, x_label, curves, level=comparison.target_accuracy, note=note, shares=comparison.measure == "accuracy"
     )
 
 
 def _pass_at_k(comparison: RunComparison) -> Chart:
-    title, samples = "Held-out pass@k at the end", sorted({int(k) for arm in comparison.arms for k in arm.pass_at_k})
-    if len(samples) < 2:
-        return unmeasured(title, "Not measured: it takes two samples of a prompt or more (eval.samples).")
+    samples = sorted({int(k) for arm in comparison.arms for k in arm.pass_at_k})
     series = [
         _series(label, [arm.pass_at_k.get(str(k)) for k in samples])
         for label, arm in zip(tables.labels(comparison), comparison.arms, strict=True)
     ]
-    note = "Chance that one of k samples of a prompt succeeds."
-    return line_chart(title, "k, samples of a prompt", samples, series, note=note, doubling=True, shares=True)
+    return pass_at_k_chart("Held-out pass@k at the end", samples, series)
 
 
 def _series(label: str, means: Sequence[MeanInterval | None]) -> Series:

@@ -115,7 +115,7 @@ class RunComparison(msgspec.Struct, frozen=True):
 
     @property
     def score(self) -> str:
-        return "greedy " * self.greedy + self.measure
+        return f"greedy {self.measure}" if self.greedy else self.measure
 
     @property
     def token_name(self) -> str:

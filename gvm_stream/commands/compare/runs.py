@@ -15,14 +15,13 @@ from msgspec import Meta
 from msgspec.structs import replace
 
 from gvm_stream.broker.budgets import trained_tokens
+from gvm_stream.broker.history.verdict import RunVerdict, verdict_of
 from gvm_stream.commands.compare.curves import LearningCurve
 from gvm_stream.config.dotted_keys import defaults, dotted
-from gvm_stream.display.report.doubt import change_doubt
-from gvm_stream.display.report.file import REPORT, RunNotEnded, load_report, report_file
-from gvm_stream.display.report.sharpening import deciding_changes, greedy_note
+from gvm_stream.display.report.file import DAMAGED, REPORT, RunNotEnded, load_report, report_file
 from gvm_stream.errors import DataError
 from gvm_stream.files import INPUTS
-from gvm_stream.heldout_scores import Measure, bounded, heldout_changes, is_complete, success_guessed, unpaired_margin
+from gvm_stream.heldout_scores import Measure, bounded, is_complete, success_guessed, unpaired_margin
 from gvm_stream.wire.membership import is_open
 from gvm_stream.wire.report import HeldoutChange, RunReport, rows_by_reason
 
@@ -93,10 +92,8 @@ class ComparedRun(msgspec.Struct, frozen=True):
     """Rows of the held-out sets that were evaluated. With `first`, these may have been all."""
     success_guessed: bool = False
     reward_code: str = ""
-    greedy_notes: dict[str, str] = {}
-    """Note on what the change of the score means, by measure."""
-    greedy_misleads: list[str] = []
-    """The measures by which greedy decoding cannot judge this run, since its reward favours variety."""
+    verdicts: dict[str, RunVerdict] = {}
+    """The verdict on the run alone, by measure."""
     counts_training: bool = True
     """False if the report does not have the trained tokens."""
     restarts: int = 0
@@ -118,6 +115,10 @@ class ComparedRun(msgspec.Struct, frozen=True):
             return self.evaluations
         has_ends = self.evaluations[0].greedy and self.evaluations[-1].greedy
         return [row.by_greedy() for row in self.evaluations if row.greedy and has_ends]
+
+    def greedy_can_judge(self, measure: Measure) -> bool:
+        verdict = self.verdicts.get(measure)
+        return bool(self.greedy_points) and not (verdict and verdict.greedy_misleads)
 
     @property
     def points(self) -> list[CurvePoint]:
@@ -193,11 +194,9 @@ def _read(path: Path, name: str) -> ComparedRun:
     valid = [row for row in run.evaluations if is_complete(row.samples, row.planned) and not row.superseded]
     rows = [replace(row, changes=bounded(row.changes)) for row in valid if row.accuracy is not None]
     run = _with_costs(replace(run, evaluations=rows), report)
-    with suppress(TypeError, KeyError, AttributeError):  # a damaged entry only loses a note
-        notes = {measure: change_doubt(report) or greedy_note(report, measure) for measure in get_args(Measure)}
-        misleads = [one for one in get_args(Measure) if deciding_changes(report, one) != heldout_changes(report)]
-        run = replace(run, greedy_notes=notes, greedy_misleads=misleads)
-    with suppress(TypeError, KeyError, ValueError):
+    with suppress(*DAMAGED):  # a damaged entry only loses a note
+        run = replace(run, verdicts={measure: verdict_of(report, measure) for measure in get_args(Measure)})
+    with suppress(*DAMAGED):
         run = replace(run, restarts=int(report["faults"]["allocator_restarts"]))
     return run
 
@@ -205,7 +204,7 @@ def _read(path: Path, name: str) -> ComparedRun:
 def _with_costs(run: ComparedRun, report: RunReport) -> ComparedRun:
     """Add the trained tokens, and count time from the first evaluation: the start depends on what is cached."""
     trained: list[float] = []
-    with suppress(TypeError, KeyError, AttributeError, msgspec.ValidationError):
+    with suppress(*DAMAGED):
         trained = msgspec.convert(trained_tokens(report), list[Amount])
     rows = [
         replace(row, trained=sum(trained[: int(row.step)]), seconds=max(0.0, row.seconds - run.evaluations[0].seconds))
@@ -224,7 +223,7 @@ def _heldout_rows(report: RunReport) -> str:
         return "none"
     if not report.get("heldout_sampled"):
         return "first"
-    with suppress(TypeError, KeyError):  # a damaged entry only loses a note
+    with suppress(*DAMAGED):  # a damaged entry only loses a note
         if "not_evaluated" in rows_by_reason(report):
             return "sample"
     return "all"

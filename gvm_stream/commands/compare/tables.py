@@ -47,8 +47,8 @@ def results(comparison: RunComparison) -> list[TextTable]:
     """Return the table of the costs of the target, if there is one, and that of the accuracies."""
     arms = list(zip(labels(comparison), comparison.arms, strict=True))
     measured = [[*map(int, arm.pass_at_k)] for _, arm in arms if len(arm.pass_at_k) > 1]
-    k = str(min(map(max, measured), default=1))
-    ks = [k] * has_pass_at_k(comparison)
+    largest_common_k = min(map(max, measured), default=1)
+    ks = [str(largest_common_k)] if has_pass_at_k(comparison) else []
     score = partial(_mean, text=share, bounds=SHARES if comparison.measure == "accuracy" else UNBOUNDED)
     at_equal = f"at {count(comparison.equal_tokens)} tokens", f"at {clock(comparison.equal_seconds)}"
     end = TextTable(
@@ -130,7 +130,9 @@ def _cost(arm: ArmResult, cost: CostToTarget | None, text: Callable[[float], str
     missed = f"{reached} of {len(cost.runs)} seeds" if reached else "not reached"
     ratio = UNKNOWN
     if cost.ratio:
-        ratio = "≥ " * cost.at_least + ratio_text(cost.ratio) + " (one seed)" * (not cost.ratio["interval"])
+        ratio = f"≥ {ratio_text(cost.ratio)}" if cost.at_least else ratio_text(cost.ratio)
+        if not cost.ratio["interval"]:
+            ratio += " (one seed)"
     return _mean(cost.mean, text, UNBOUNDED) if cost.mean else missed, "not comparable" if arm.not_comparable else ratio
 
 

@@ -104,13 +104,12 @@ def _allocator_of(options: argparse.Namespace, folder: Path | None, overrides: l
 
 
 def _show_result(folder: Path, *, as_json: bool) -> int:
-    from gvm_stream.commands.watch.directory import picture, result_of
-    from gvm_stream.display.terminal import PlainConsole
+    from gvm_stream.commands.watch.directory import result_of, show_result
 
     if as_json:
         _write_json(result_of(folder))
     else:
-        PlainConsole().print(picture(result_of(folder), folder))
+        show_result(folder)
     return 0
 
 

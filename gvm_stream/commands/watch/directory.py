@@ -5,19 +5,17 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 import msgspec
-from rich.console import Group, RenderableType
-from rich.table import Table
-from rich.text import Text
 
-from gvm_stream.config import UNLIMITED_STEPS
-from gvm_stream.display import terminal
-from gvm_stream.display.learning_rate import rate_warning
-from gvm_stream.display.report.file import REPORT, SETTINGS, load_report
-from gvm_stream.errors import DataError, plain
+from gvm_stream.broker.history.verdict import verdict_of
+from gvm_stream.display.report.file import REPORT, SETTINGS, load_report, refusing_damage
+from gvm_stream.display.summary import summary
+from gvm_stream.display.terminal import PlainConsole
+from gvm_stream.display.warnings import rate_warning
+from gvm_stream.errors import plain
 from gvm_stream.heldout_scores import heldout_curve, measure_of
+from gvm_stream.wording import COMMAND_LINE
 
 
 class RunResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -58,40 +56,24 @@ def _written(path: Path) -> int:
 def result_of(folder: Path) -> RunResult:
     """Return how a run has ended. Raise DataError or ConfigError if its report cannot be used."""
     report = load_report(folder)
-    given: dict[str, Any] = {
-        **report,
-        "run": plain(folder.resolve().name),
-        "phase": report["outcome"],
-        "step": report.get("steps"),
-        "steps": report.get("steps_planned"),
-    }
-    try:
-        given["accuracy"] = heldout_curve(report, "accuracy")
-        given["reward"] = heldout_curve(report, "reward") if measure_of(report) == "reward" else []
-        given["lr_warning"] = rate_warning(report)
-        return msgspec.convert(given, RunResult)
-    except (msgspec.ValidationError, KeyError, TypeError) as error:
-        raise DataError(f"{folder / REPORT} is damaged or of another version of gvm-stream: {error}") from error
+    with refusing_damage(folder):
+        renamed = {
+            "run": plain(folder.resolve().name),
+            "phase": report["outcome"],
+            "step": report["steps"],
+            "steps": report["steps_planned"],
+            "accuracy": heldout_curve(report, "accuracy"),
+            "reward": heldout_curve(report, "reward") if measure_of(report) == "reward" else [],
+            "harm": verdict_of(report).harm,
+            "lr_warning": rate_warning(report),
+        }
+        return msgspec.convert({**report, **renamed}, RunResult)
 
 
-def picture(result: RunResult, folder: Path) -> RenderableType:
-    table = Table.grid(padding=(0, 2))
-    table.add_column(style="dim", no_wrap=True)
-    table.add_column(overflow="fold")
-    table.add_row("reason", result.reason)
-    table.add_row(
-        "batches",
-        f"{result.step:,}" + f" of {result.steps:,}" * (result.phase != "finished" and result.steps != UNLIMITED_STEPS),
-    )
-    table.add_row("time", terminal.duration(result.seconds))
-    table.add_row("held-out", terminal.evaluated(result.accuracy, result.reward) if result.accuracy else "not measured")
-    if warning := result.harm or result.lr_warning:
-        table.add_row("warning", Text(plain(warning), "bold red"))
-    if result.diagnosis:
-        table.add_row("likely wrong", result.diagnosis)
-    table.add_row("rollouts", f"{result.rollouts:,}")
-    table.add_row("tokens", f"{terminal.count(result.tokens.get('generated', 0))} generated")
-    table.add_row("more", f"gvm-stream report {folder}")
-    if result.phase != "finished":
-        table.add_row("continue", f"gvm-stream run --resume {folder}")
-    return Group(Text(plain(f"run {result.run} has ended: {result.phase}"), "bold"), table)
+def show_result(folder: Path) -> None:
+    """Print the summary with which a run has ended. Raise as `result_of` does."""
+    report, console = load_report(folder), PlainConsole(soft_wrap=True)
+    with refusing_damage(folder):
+        lines = summary(report, folder, console.text_width, COMMAND_LINE.resume(folder))
+    console.print(f"run {folder.resolve().name} has ended: {report['outcome']}", style="bold")
+    console.print(*lines, sep="\n")

@@ -83,6 +83,28 @@ def line_chart(
     )
 
 
+def batch_chart(
+    title: str,
+    batches: Iterable[int],
+    series: Sequence[Series],
+    note: str = "",
+    *,
+    from_zero: bool = True,
+    shares: bool = False,
+) -> Chart:
+    """Return a `line_chart` over the numbers of batches."""
+    return line_chart(
+        title, "batches", [*batches], series, include=(0.0,) if from_zero else (), note=note, shares=shares
+    )
+
+
+def pass_at_k_chart(title: str, samples: Sequence[int], series: Sequence[Series]) -> Chart:
+    if len(samples) < 2:
+        return unmeasured(title, "Not measured: it takes two samples of a prompt or more (eval.samples).")
+    note = "Chance that one of k samples of a prompt succeeds. Bars: 95 % intervals."
+    return line_chart(title, "k, samples of a prompt", samples, series, note=note, doubling=True, shares=True)
+
+
 def curves_chart(
     title: str,
     x_label: str,

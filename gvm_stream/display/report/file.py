@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
@@ -22,6 +24,8 @@ MAX_VALUES = 10_000_000
 MAX_DEPTH = 64
 """Greatest nesting of objects and lists. The deepest part of a report is its configuration."""
 NEEDED = {"outcome": str, "tokens": dict, "allocation": dict, "history": dict, "config": dict}
+DAMAGED = (LookupError, TypeError, ValueError, AttributeError, ArithmeticError)
+"""The errors that come of reading a report with missing or mistyped values. Those of msgspec are among them."""
 
 
 class RunNotEnded(DataError):
@@ -59,6 +63,16 @@ def load_report(run: Path) -> RunReport:
     from gvm_stream.config.credentials import shown
 
     return cast("RunReport", shown(found, found["config"]))
+
+
+@contextmanager
+def refusing_damage(name: object, *others: type[Exception]) -> Iterator[None]:
+    """Raise DataError if the block fails on the values of the report of the run `name`."""
+    try:
+        yield
+    except (*DAMAGED, *others) as error:
+        what = f"there is no {error}" if isinstance(error, KeyError) else str(error)
+        raise DataError(f"{REPORT} of {name} is of another version of gvm-stream, or damaged: {what}") from error
 
 
 def _decoded(content: bytes, path: Path) -> object:

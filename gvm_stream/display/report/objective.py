@@ -1,5 +1,5 @@
 """The objective that the estimator of a run follows. It is described by c(p), the factor by which the estimator scales
-the gradient of a prompt with acceptance rate p. `allocator.implied_objective` computes it by enumeration. If
+the gradient of a prompt with pass rate p. `allocator.implied_objective` computes it by enumeration. If
 c(p) is 1 everywhere, the objective is the mean reward."""
 
 from __future__ import annotations
@@ -58,9 +58,8 @@ def implied(config: Config, design: str) -> Implied:
         if allocation.coefficient == "rloo" and (failed := config.learner.advantage_options.get("failed", 1)) != 1:
             curve = curve * (1 - POINTS + failed * POINTS)
             text = f"Failed rollouts have the weight {failed:g}, which scales a gradient by 1 - p + {failed:g} p."
-            text += " That holds only while the rewards have two values." * bool(
-                config.learner.advantage_options.get("graded")
-            )
+            if config.learner.advantage_options.get("graded"):
+                text += " That holds only while the rewards have two values."
         if design == "sequential" and config.learner.aggregate == "token_mean":
             text += " With token_mean, a group also counts by its size, which its rewards have decided."
     else:
@@ -70,13 +69,13 @@ def implied(config: Config, design: str) -> Implied:
     settings = allocator_settings(allocation, max_tokens=load_methods(config, "none").max_cost, steps=config.run.steps)
     if allocation.objective != "own":
         curve = curve * weights(settings.objective, POINTS, allocation.coefficient)
-        text += f" The objective {allocation.objective} weights them by their expected acceptance rate on top."
+        text += f" The objective {allocation.objective} weights them by their expected pass rate on top."
     emphasis = _emphasis(settings)
     if np.ptp(emphasis):
         curve = curve * emphasis / emphasis.mean()
         text = (
             f"{allocation.policy} prefers some prompts, so training follows a curriculum and not the mean reward. This "
-            "is for prompts that differ in their acceptance rate alone."
+            "is for prompts that differ in their pass rate alone."
         )
         if allocation.policy == "adaptive":
             text += " The curve is that of the curriculum at full strength, and is flatter at a lower one."

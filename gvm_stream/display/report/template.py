@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import re
+
 import jinja2
 from markupsafe import Markup
 
 from gvm_stream.errors import plain
+
+COMMAND = re.compile(r"`(gvm-stream [^`]*)`")
 
 
 def fill(template: str, /, **values: object) -> str:
@@ -18,4 +22,5 @@ def fill(template: str, /, **values: object) -> str:
         trim_blocks=True,
         lstrip_blocks=True,
     )
+    environment.filters["split_at_commands"] = COMMAND.split
     return environment.get_template(template).render(values)

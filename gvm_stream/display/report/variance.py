@@ -9,14 +9,14 @@ import msgspec
 from gvm_stream.allocator.monitoring.same_cost import TOLERANCE
 from gvm_stream.broker.history.variance import shown_figures
 from gvm_stream.display import allocation
-from gvm_stream.display.report.charts import Chart, Series, floats, line_chart
+from gvm_stream.display.report.charts import Chart, Series, batch_chart, floats
 from gvm_stream.display.report.conclusions import Conclusion
 from gvm_stream.wire.messages import RelativeVariance, SameCostVariance, VarianceFigures
 from gvm_stream.wire.report import RunReport
 
 UNCERTAIN = "Within the measurement's error"
 MEASURE_MORE = "A longer run measures more, and so does a lower learner.measure_every."
-WHAT_TO_CHANGE = 'docs/allocation.md says what to change, under "Reading the variance".'
+WHAT_TO_CHANGE = "Allocation has not lowered the variance. docs/allocation.md says what to change then."
 INTERVALS = "Measurements have their 95 % interval, and are left out while that is too wide."
 
 
@@ -32,12 +32,11 @@ def variance_charts(report: RunReport) -> list[Chart]:
             Series("uniform groups", [1.0] * len(same_cost)),
         ]
         note = f"Sampling variance of the recent batches. The variance between prompts adds to it. {INTERVALS}"
-        title = "Variance at the same cost"
-        charts.append(line_chart(title, "batches", [*same_cost], curves, include=(0.0,), note=note))
+        charts.append(batch_chart("Variance at the same cost", same_cost, curves, note))
     if targeted := {batch: one for batch, one in batches.items() if one.target}:
         curves = [*_sampling_curves(targeted), Series("target", floats(one.target for one in targeted.values()))]
         note = f"Equal groups of allocation.rollouts_per_prompt have 1. {INTERVALS}"
-        charts.append(line_chart("Variance and its target", "batches", [*targeted], curves, include=(0.0,), note=note))
+        charts.append(batch_chart("Variance and its target", targeted, curves, note))
     return charts
 
 
@@ -86,7 +85,10 @@ def _target_verdict(report: RunReport, variance: RelativeVariance) -> Conclusion
         return Conclusion(question, "Yes", "good", text, advice)
     if shown.measured - shown.margin <= limit:
         return Conclusion(question, UNCERTAIN, "unclear", text, advice or MEASURE_MORE)
-    remedy = "Raise allocation.max_rollouts if many groups have reached it, or else lower the target by this factor."
+    remedy = (
+        "The variance has missed its target. Raise allocation.max_rollouts if many groups have reached it, or else "
+        "lower the target by the same factor."
+    )
     return Conclusion(question, "No", "bad", text, f"{remedy} {advice}")
 
 
