@@ -96,10 +96,6 @@ def calibration(census: Census) -> str:
 
 def plan_of(status: Status, census: Census) -> str:
     """Return the variance of the newest batch against its plan, where no relative variance is shown."""
-    return f"; variance {against_target(census)}" if census.variance_target and not status.variance else ""
-
-
-def against_target(census: Census) -> str:
-    if census.variance is None or not census.variance_target:
-        return "without a target"
-    return f"{census.variance / census.variance_target:.2f} of its target"
+    if status.variance or census.variance is None or not census.variance_target:
+        return ""
+    return f"; variance {census.variance / census.variance_target:.2f} of its target"

@@ -80,14 +80,17 @@ class VarianceHistory(msgspec.Struct):
         self.target = meter.target
         if self.target is None:
             return None
-        self.chosen += [self.target] * meter.chosen
-        self.predicted += [] if meter.relative is None else [meter.relative]
+        if meter.chosen:
+            self.chosen.append(self.target)
+        if meter.relative is not None:
+            self.predicted.append(meter.relative)
         if measured and measured.predicted:
             if not self.compared:
-                self.measured = []  # those of 0c76aed3 have another unit
+                self.measured = []  # those of earlier releases have another unit
             self.compared.append((measured, meter.newest))
             self.compared = self.compared[-_recent([one for one, _ in self.compared]) :]
-        self.measured += [measured] if measured else []
+        if measured:
+            self.measured.append(measured)
         found = pooled(self.target, meter.relative, self.measured[-_recent(self.measured) :], chosen=meter.chosen)
         return replace(found, same_cost=self.same_cost.add(meter, uniform, measured))
 
@@ -105,8 +108,9 @@ class VarianceHistory(msgspec.Struct):
         measured = [one for one, _ in self.compared]
         if sum(one.groups > 0 for one in measured) < MIN_MEASUREMENTS:
             return 1.0
-        of_allocator = np.array([np.multiply(one.weight, sums) for one, sums in self.compared]).T
-        ratio, error = _ratio(*(columns := _columns(measured)), *of_allocator[::-1])
+        columns = _columns(measured)
+        predicted, predicted_uniform = np.array([np.multiply(one.weight, sums) for one, sums in self.compared]).T
+        ratio, error = _ratio(*columns, predicted_uniform, predicted)
         if not ratio > 0:
             return 1.0
         error = max(error, ratio / _effective_count(columns[1]))
