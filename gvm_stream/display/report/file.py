@@ -68,9 +68,10 @@ def load_report(run: Path) -> RunReport:
 @contextmanager
 def refusing_damage(name: object, *others: type[Exception]) -> Iterator[None]:
     """Raise DataError if the block fails on the values of the report of the run `name`."""
+    errors: tuple[type[Exception], ...] = (*DAMAGED, *others)
     try:
         yield
-    except (*DAMAGED, *others) as error:
+    except errors as error:
         what = f"there is no {error}" if isinstance(error, KeyError) else str(error)
         raise DataError(f"{REPORT} of {name} is of another version of gvm-stream, or damaged: {what}") from error
 
