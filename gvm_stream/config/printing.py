@@ -46,12 +46,12 @@ def meanings_of(section: type[msgspec.Struct]) -> dict[str, str]:
 
 
 def _document(section: Any, name: str, lines: list[str], origins: Mapping[str, str]) -> None:  # noqa: ANN401
-    hints = get_type_hints(type(section))
-    meanings = meanings_of(type(section))
+    kind: type = type(section)
+    hints, meanings = get_type_hints(kind), meanings_of(kind)
     inside: list[tuple[str, Any]] = []
     if name:
         lines += ["", f"[{name}]"]
-    for field in msgspec.structs.fields(type(section)):
+    for field in msgspec.structs.fields(kind):
         value = getattr(section, field.name)
         entries = value if isinstance(value, dict) and entry_type(hints[field.name]) else {}
         if isinstance(value, msgspec.Struct) or entries:
