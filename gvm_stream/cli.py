@@ -131,7 +131,7 @@ def _parser() -> argparse.ArgumentParser:
         ("eval", _add_eval, True, "measure the held-out accuracy of a checkpoint"),
         ("verify", add_verify_commands, True, "check gold answers, explain a verdict, measure a verifier"),
         ("keys", add_keys_commands, False, "manage the keys of processes that may join a run over a network"),
-        ("simulate", add_simulate_command, False, "compare allocation policies on recorded outcomes"),
+        ("simulate", add_simulate_command, False, "compare allocation policies in a simulated world or on records"),
         ("doctor", add_doctor_command, True, "check a machine before a run costs money"),
         ("status", add_status_command, True, "print the current state of a run in progress"),
         ("report", add_report_command, False, "write an HTML page about a run"),

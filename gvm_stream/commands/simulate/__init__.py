@@ -1,1 +1,1 @@
-"""`gvm-stream simulate`: estimates what allocation policies would gain on recorded outcomes."""
+"""`gvm-stream simulate`: estimate what a policy would save, in a world with known rates and gradient norms."""

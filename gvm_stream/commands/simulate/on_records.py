@@ -1,9 +1,10 @@
-"""Compares policies on recorded outcomes, and prints the tables."""
+"""`gvm-stream simulate --records`: compares policies on recorded outcomes, and prints the tables."""
 
 from __future__ import annotations
 
 import argparse
 import sys
+from collections.abc import Callable
 from typing import Any
 
 import msgspec
@@ -18,7 +19,6 @@ from gvm_stream.allocator import Settings
 from gvm_stream.allocator.published.elimination import Elimination
 from gvm_stream.commands.simulate.records import Records, read_records
 from gvm_stream.commands.simulate.replay import carry_over, oracle, replay, sample_rows
-from gvm_stream.config.overrides import apply_override
 from gvm_stream.errors import ConfigError, plain
 
 POLICIES = ("neyman", "vade", "elimination")
@@ -31,9 +31,12 @@ GROUP = 4
 """Mean group size of a policy that does not select prompts."""
 RECORDED_BATCH = 128
 
+Configure = Callable[[str, dict[str, Any], dict[str, Any]], Settings]
+"""Maps the name of a policy, default settings and fixed ones to its settings, with the user's overrides."""
 
-def simulate_records(options: argparse.Namespace, overrides: list[str]) -> None:
-    policies = {name: _settings(name, overrides) for name in ["uniform", *(options.policies or POLICIES)]}
+
+def simulate_records(options: argparse.Namespace, configure: Configure) -> None:
+    policies = {name: _settings(name, configure) for name in ["uniform", *(options.policies or POLICIES)]}
     records = read_records(options.records, options.model)
     budgets: dict[int, list[float]] = {}
     for budget in [options.per_prompt] if options.per_prompt else BUDGETS:
@@ -60,7 +63,7 @@ def simulate_records(options: argparse.Namespace, overrides: list[str]) -> None:
         _show(records, rows, carried)
 
 
-def _settings(name: str, overrides: list[str]) -> Settings:
+def _settings(name: str, configure: Configure) -> Settings:
     named, _, wanted = name.partition("@")
     policy, _, design = named.partition("/")
 
@@ -68,7 +71,7 @@ def _settings(name: str, overrides: list[str]) -> Settings:
         fixed = {"policy": policy, "budget": {"type": "rollouts", "rollouts": rollouts}, "shadow_uniform": 0}
         fixed |= {"design": design or None, "prompts_per_step": 1, "steps": None, "retire_alpha": 0}
         single = {"coefficient": "reinforce", "min_rollouts": 1} if rollouts == 1 else {}
-        return settings_with(overrides, name, {"max_rollouts": max(8 * rollouts, 32), **single}, fixed)
+        return configure(name, {"max_rollouts": max(8 * rollouts, 32), **single}, fixed)
 
     if wanted and not wanted.isdecimal():
         raise ConfigError(f"policy {name}: expected a whole number of rollouts after @")
@@ -80,24 +83,6 @@ def _settings(name: str, overrides: list[str]) -> Settings:
         return settings
     selects_prompts = capabilities.picks_prompts or capabilities.draws_prompts
     return of(1) if selects_prompts or capabilities.is_control else settings
-
-
-def settings_with(overrides: list[str], name: str, defaults: dict[str, Any], fixed: dict[str, Any]) -> Settings:
-    """Return the settings of the policy `name`. The user's overrides may replace `defaults`, but nothing `fixed`."""
-    raw: dict[str, Any] = {"allocation": defaults}
-    for override in overrides:
-        apply_override(raw, override)
-    allocation = raw.pop("allocation")
-    known = [key for key in Settings.__struct_fields__ if key not in fixed]
-    wrong = [*raw, *(f"allocation.{key}" for key in allocation if key not in known)]
-    if wrong:
-        raise ConfigError(f"{wrong[0]!r} cannot be set here; settings of allocation are {', '.join(known)}")
-    if fixed["policy"] == "uniform":
-        allocation.pop("options", None)  # options are for the other policies
-    try:
-        return msgspec.convert(allocation | fixed, Settings)
-    except msgspec.ValidationError as error:
-        raise ConfigError(f"policy {name}: {error}") from error
 
 
 def _figures(gains: list[float], columns: dict[str, int]) -> dict[str, Any]:

@@ -13,10 +13,10 @@ from gvm_stream.allocator.coefficients import reinforce
 from gvm_stream.allocator.published.cochran import Cochran
 from gvm_stream.allocator.published.coefficients import accepted
 from gvm_stream.allocator.published.stopping import AcceptedRule
+from gvm_stream.commands.simulate.drive import drive
+from gvm_stream.commands.simulate.measure import measure
+from gvm_stream.commands.simulate.world import World, WorldSettings
 from tests.support.effort import effort, few
-from tests.support.invented_prompts.drive import drive
-from tests.support.invented_prompts.measure import measure
-from tests.support.invented_prompts.world import World, WorldSettings
 from tests.support.policies import view
 
 EIGHT = Rollouts(rollouts=8.0)

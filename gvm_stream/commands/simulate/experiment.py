@@ -8,9 +8,9 @@ import numpy as np
 
 from gvm_stream.allocator.online import OnlineAllocator
 from gvm_stream.allocator.settings import Settings
-from tests.support.invented_prompts.drive import drive
-from tests.support.invented_prompts.measure import Measurement, measure, oracle_over_uniform
-from tests.support.invented_prompts.world import World, WorldSettings
+from gvm_stream.commands.simulate.drive import drive
+from gvm_stream.commands.simulate.measure import Measurement, measure, oracle_over_uniform
+from gvm_stream.commands.simulate.world import World, WorldSettings
 
 
 @dataclass(frozen=True)

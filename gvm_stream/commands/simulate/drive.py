@@ -20,7 +20,7 @@ from gvm_stream.allocator.types import (
     Unscorable,
     WorkItem,
 )
-from tests.support.invented_prompts.world import SimulatedRollout, World
+from gvm_stream.commands.simulate.world import SimulatedRollout, World
 
 Key = tuple[int, int]
 """(rollout id, attempt), the identity of an attempt."""

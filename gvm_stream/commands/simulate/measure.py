@@ -19,11 +19,11 @@ from dataclasses import dataclass
 import numpy as np
 
 from gvm_stream.allocator.arrays import Bools, Floats, Ints
-from tests.support.invented_prompts.drive import SimulatedStep
-from tests.support.invented_prompts.world import World
+from gvm_stream.commands.simulate.drive import SimulatedStep
+from gvm_stream.commands.simulate.world import World
 
 BINS = (0.0, 0.05, 0.1, 0.25, 0.5, 1.0)
-"""Edges of the difficulty bins, as true pass rates."""
+"""Edges of the difficulty bins, as true acceptance rates."""
 
 
 @dataclass(frozen=True)

@@ -1,24 +1,26 @@
-"""The simulated host against the allocator, and what the benchmark on invented prompts says."""
+"""The simulated host against the allocator, and what `gvm-stream simulate` says."""
 
 from __future__ import annotations
 
+import argparse
 import json
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from benchmarks.quality.invented_prompts import command
 from gvm_stream.allocator.budget import Rollouts
 from gvm_stream.allocator.objectives import Own
 from gvm_stream.allocator.online import OnlineAllocator
 from gvm_stream.allocator.policies import Design
 from gvm_stream.allocator.settings import Settings
 from gvm_stream.allocator.types import Disposition
+from gvm_stream.cli import split_overrides
+from gvm_stream.commands.simulate.commands import add_command
+from gvm_stream.commands.simulate.drive import SimulatedStep, drive
+from gvm_stream.commands.simulate.measure import measure
+from gvm_stream.commands.simulate.world import SimulatedRollout, World, WorldSettings
 from gvm_stream.errors import ConfigError
-from tests.support.invented_prompts.drive import SimulatedStep, drive
-from tests.support.invented_prompts.measure import measure
-from tests.support.invented_prompts.world import SimulatedRollout, World, WorldSettings
 
 Capture = pytest.CaptureFixture[str]
 SMALL = ("--prompts=64", "--per-prompt=8", "--steps=4", "--seeds=2", "--slots=32")
@@ -130,18 +132,26 @@ def test_planned_leave_one_out_stays_unbiased_when_short_responses_are_right_mor
 # --- the command ---
 
 
-def simulate(*arguments: str) -> None:
-    command.simulate([*SMALL, *arguments])
+def parse(arguments: list[str]) -> argparse.Namespace:
+    parser = argparse.ArgumentParser(exit_on_error=False)
+    add_command(parser)
+    return parser.parse_args(arguments)
+
+
+def simulate(*arguments: str) -> int:
+    rest, overrides = split_overrides([*SMALL, *arguments])
+    options = parse(rest)
+    return int(options.command(options, overrides))
 
 
 def reports(capsys: Capture, *arguments: str) -> dict[str, dict[str, Any]]:
-    simulate(*arguments, "--json")
+    assert simulate(*arguments, "--json") == 0
     lines = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
     return {line["policy"]: line for line in lines}
 
 
 def test_the_options_describe_the_world_by_default() -> None:
-    options = command.make_parser().parse_args([])
+    options = parse([])
     world = WorldSettings()
     for name in WorldSettings.__struct_fields__:
         assert getattr(options, name) == getattr(world, name)
@@ -185,7 +195,7 @@ def test_options_of_a_policy_are_not_for_the_uniform_one(capsys: Capture) -> Non
 
 def test_a_table_and_a_plot(capsys: Capture, tmp_path: Path) -> None:
     picture = tmp_path / "error.png"
-    simulate("--policies=gvm", "--coefficient=raft", "--steps=1", "--seeds=1", "--plot", str(picture))
+    assert simulate("--policies=gvm", "--coefficient=raft", "--steps=1", "--seeds=1", "--plot", str(picture)) == 0
     table = capsys.readouterr().out
     assert "uniform" in table
     assert "gvm" in table
@@ -214,7 +224,6 @@ def test_wrong_options_are_named(arguments: list[str], sentence: str) -> None:
         simulate(*arguments)
 
 
-def test_a_pair_of_numbers_needs_its_comma(capsys: Capture) -> None:
-    with pytest.raises(SystemExit):
+def test_a_pair_of_numbers_needs_its_comma() -> None:
+    with pytest.raises(argparse.ArgumentError, match="two numbers"):
         simulate("--acceptance=3")
-    assert "two numbers" in capsys.readouterr().err

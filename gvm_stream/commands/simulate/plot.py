@@ -7,7 +7,7 @@ from pathlib import Path
 
 import numpy as np
 
-from tests.support.invented_prompts.measure import Measurement
+from gvm_stream.commands.simulate.measure import Measurement
 
 
 def plot_errors(measured: Mapping[str, Sequence[Measurement]], path: Path) -> None:

@@ -16,9 +16,9 @@ import numpy as np
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.quality.invented_prompts.experiment import ExperimentResult
 from gvm_stream.allocator.arrays import Floats
-from tests.support.invented_prompts.measure import BINS
+from gvm_stream.commands.simulate.experiment import ExperimentResult
+from gvm_stream.commands.simulate.measure import BINS
 
 BIN_NAMES = tuple(f"{low:g}-{high:g}" for low, high in pairwise(BINS))
 PIPE_WIDTH = 160
@@ -47,10 +47,10 @@ class SimulationReport(msgspec.Struct, frozen=True, kw_only=True):
     predicted_over_uniform: float | None
     """The bound with the allocator's own estimates instead of the true values."""
     shadow_gain: float | None
-    """The allocator's own measurement (`gain.py`), which compares control groups with the others. Above 1, the
+    """The allocator's own measurement (`gain.py`), which compares shadow-uniform groups with the others. Above 1, the
     policy saves tokens."""
     resolved: dict[str, float | None]
-    """Share of groups with a success, by true pass rate."""
+    """Share of groups with a success, by true acceptance rate."""
     standard_errors: dict[str, float | None]
     """Standard errors of all figures above, with those of `resolved` by range. None for a single seed."""
 
@@ -115,7 +115,7 @@ def show(reports: Sequence[SimulationReport]) -> None:
         "shadow_gain": "shadow gain",
     }
     figures = Table("policy", *columns.values(), title="over uniform at equal tokens; per prompt and step")
-    resolved = Table("policy", *BIN_NAMES, title="groups with an accepted rollout, by pass rate")
+    resolved = Table("policy", *BIN_NAMES, title="groups with an accepted rollout, by acceptance rate")
     for one in reports:
         figures.add_row(one.policy, *(_text(getattr(one, name), one.standard_errors[name]) for name in columns))
         resolved.add_row(one.policy, *(_text(share, one.standard_errors[name]) for name, share in one.resolved.items()))

@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 from gvm_stream.allocator.arrays import Floats
 from gvm_stream.allocator.policies import Coefficient
 from gvm_stream.allocator.types import ClosedGroup, Member
-from tests.support.invented_prompts.drive import SimulatedStep
-from tests.support.invented_prompts.measure import BINS, Measurement, measure, oracle_over_uniform
-from tests.support.invented_prompts.world import World, WorldSettings
+from gvm_stream.commands.simulate.drive import SimulatedStep
+from gvm_stream.commands.simulate.measure import BINS, Measurement, measure, oracle_over_uniform
+from gvm_stream.commands.simulate.world import World, WorldSettings
 
 ROLLOUTS = 6
 

@@ -1,4 +1,4 @@
-"""A simulated world: prompts with known pass rates, gradients and lengths, and rollouts drawn from them.
+"""A simulated world: prompts with known acceptance rates, gradients and lengths, and rollouts drawn from them.
 
 Every prompt's gradient has a direction of its own. What matters of a score grad log pi(y) is therefore its mean along
 that direction and its variance, both by class (success, failure). With G the root mean squared norm of a score, which
@@ -27,7 +27,7 @@ from gvm_stream.allocator.types import PromptId
 
 BLOCK = 4096
 MAX_CERTAIN = 1e-6
-"""Smallest distance of pass rates from 0 and 1."""
+"""Smallest distance of acceptance rates from 0 and 1."""
 
 
 class WorldSettings(msgspec.Struct, frozen=True, kw_only=True):
@@ -36,7 +36,7 @@ class WorldSettings(msgspec.Struct, frozen=True, kw_only=True):
     prompts: int = 512
     coefficient: Coefficient = "rloo"
     acceptance: tuple[float, float] = (0.5, 0.8)
-    """Beta distribution of the pass rates."""
+    """Beta distribution of the acceptance rates."""
     energy_sd: float = 0.6
     """Standard deviation of log G between prompts."""
     energy_noise: float = 0.5
@@ -125,7 +125,7 @@ class World:
         count = settings.prompts
         p = prompts.beta(*settings.acceptance, count).clip(MAX_CERTAIN, 1 - MAX_CERTAIN)
         self._acceptance = [p]
-        """Pass rates [P] by policy version. Without drift there is only one entry."""
+        """Acceptance rates [P] by policy version. Without drift there is only one entry."""
         self._rates = [p.tolist()]
         self.energy = np.exp(2 * settings.energy_sd * prompts.standard_normal(count))
         """Squared gradient norm G^2 of each prompt."""

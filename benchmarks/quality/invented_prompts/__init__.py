@@ -1,1 +1,0 @@
-"""Allocation policies on invented prompts, whose true gradients are known."""
