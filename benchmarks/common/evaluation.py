@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
+import torch
 
 from benchmarks.common.tasks import MODEL, Task
 from gvm_stream.allocator.arrays import Floats
@@ -28,7 +29,7 @@ class Rows:
             "max_length": max(map(len, self.tokens)) + self.task.max_tokens,
             "end_tokens": [self._tokenizer.eos_token_id],
             "dtype": "float32",
-            "device": "cpu",
+            "device": "cuda" if torch.cuda.is_available() else "cpu",
             "kv_policy": "recompute",
             "seed": seed,
         }

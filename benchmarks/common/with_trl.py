@@ -8,6 +8,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import torch
 import trl
 from datasets import Dataset
 from transformers import AutoTokenizer, TrainerCallback
@@ -23,8 +24,8 @@ FIELDS = {
     "num_generations": 4,
     "per_device_train_batch_size": 64,
     "warmup_steps": 10,
-    "use_cpu": True,
-    "bf16": False,
+    "use_cpu": not torch.cuda.is_available(),
+    "bf16": torch.cuda.is_available(),  # a CPU without units for it is several times as slow as in float32
     "gradient_checkpointing": False,
     "save_strategy": "no",
     "report_to": "none",

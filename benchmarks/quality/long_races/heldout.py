@@ -8,6 +8,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 import numpy as np
+import torch
 
 from benchmarks.common.evaluation import Rows
 from benchmarks.common.sources import Row, as_chat
@@ -46,4 +47,5 @@ def accuracies(task: Task, rows: list[Row], model: Path) -> dict[str, Any]:
 
 def _loaded(task: Task, rows: list[Row], model: Path) -> tuple[Rows, TransformersEngine]:
     heldout = Rows(task, [row | {"prompt": as_chat(row)} for row in rows], str(model))
-    return heldout, TransformersEngine(**heldout.engine_arguments(128, seed=0))
+    slots = 512 if torch.cuda.is_available() else 128
+    return heldout, TransformersEngine(**heldout.engine_arguments(slots, seed=0))

@@ -35,6 +35,7 @@ REQUESTS = (
     "Describe {} in one sentence.",
     "Say something about {} in a single sentence.",
 )
+COLOURS = {"red", "orange", "yellow", "green", "blue", "purple", "pink", "brown", "black", "white", "grey", "gray"}
 MIN_WORDS = 10
 """Number of different words that a response needs, so that a stub does not pass."""
 
@@ -56,6 +57,18 @@ CONSTRAINTS: dict[str, tuple[str, Callable[[str, str, str], bool]]] = {
     "question": ("It must be a question.", lambda text, *_: text.rstrip('"').endswith("?")),
     "exclaim": ("End with an exclamation mark.", lambda text, *_: text.rstrip('"').endswith("!")),
     "capitals": ("Use only capital letters.", lambda text, *_: text == text.upper()),
+    "no_and": ('Do not use the word "and".', lambda text, *_: "and" not in words(text)),
+    "no_a": ('Do not use the word "a".', lambda text, *_: "a" not in words(text)),
+    "twice": ('Use the word "{}" twice.', lambda text, word, _: words(text).count(word) == 2),
+    "brackets": ("Put some words in parentheses.", lambda text, *_: bool(re.search(r"\(\w.*\)", text))),
+    "colon": ("Include a colon.", lambda text, *_: ":" in text),
+    "commas": ("Use exactly two commas.", lambda text, *_: text.count(",") == 2),
+    "short": ("Use at most fifteen words.", lambda text, *_: len(words(text)) <= 15),
+    "long": ("Use at least thirty words.", lambda text, *_: len(words(text)) >= 30),
+    "speaker": ("Speak of yourself.", lambda text, *_: bool({"i", "i'm", "me", "my"} & {*words(text)})),
+    "reader": ("Speak to the reader.", lambda text, *_: bool({"you", "you're", "your"} & {*words(text)})),
+    "colour": ("Name a colour.", lambda text, *_: bool(COLOURS & {*words(text)})),
+    "reason": ('Give a reason with "because".', lambda text, *_: "because" in words(text)),
 }
 """What each kind asks for, and its check of a response, given the two words of the prompt."""
 
@@ -71,15 +84,15 @@ def rows(topics: Sequence[str], pool: Sequence[str], count: int, seed: int) -> l
 
 
 def training_rows() -> list[Row]:
-    return rows(TOPICS[:TRAINING_TOPICS], WORDS[:TRAINING_WORDS], 1500, 0)
+    return rows(TOPICS[:TRAINING_TOPICS], WORDS[:TRAINING_WORDS], 3000, 0)
 
 
 def tuning_rows() -> list[Row]:
-    return rows(TOPICS[TRAINING_TOPICS:], WORDS[TRAINING_WORDS:], 300, 1)
+    return rows(TOPICS[TRAINING_TOPICS:], WORDS[TRAINING_WORDS:], 1200, 1)
 
 
 def proof_rows() -> list[Row]:
-    return rows(PROOF_TOPICS, WORDS[TRAINING_WORDS:], 600, 2)
+    return rows(PROOF_TOPICS, WORDS[TRAINING_WORDS:], 1200, 2)
 
 
 def follows(response: str, answer: str) -> float:

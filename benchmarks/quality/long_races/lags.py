@@ -6,12 +6,12 @@ python -m benchmarks.quality.long_races.lags --table KEEP/results.jsonl
 
 from __future__ import annotations
 
-import argparse
 import math
 from pathlib import Path
 from typing import NamedTuple
 
 from benchmarks.gpu.batch_seconds import readme_run
+from benchmarks.quality.long_races.command import print_queue_or_tables
 from benchmarks.quality.long_races.results import Arms, Runs, interval, lead, mean, read
 from benchmarks.quality.long_races.table import markdown
 from benchmarks.quality.long_races.trial import UNTUNED, Trial
@@ -97,12 +97,5 @@ def table(results: Path) -> str:
     return markdown((*header, "Batches needed"), rows)
 
 
-def main() -> None:
-    arguments = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    arguments.add_argument("--table", type=Path, metavar="RESULTS")
-    results = arguments.parse_args().table
-    print(*([table(results)] if results else trials()), sep="\n")
-
-
 if __name__ == "__main__":
-    main()
+    print_queue_or_tables(__doc__, trials, table)

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import json
 import os
+import time
 from contextlib import redirect_stderr, redirect_stdout
 from pathlib import Path
 from statistics import fmean, median
 from typing import Any
+
+import torch
 
 import gvm_stream
 from benchmarks.common import with_trl
@@ -28,10 +31,15 @@ def measure(trial: Trial, model: Path, rows: list[Row], own: Path) -> dict[str, 
     """Make the run in the folder `own`, and save its model in `own/model`."""
     (own / "rows.json").write_text(json.dumps(rows))
     rows = [{key: row[key] for key in ("prompt", "answer", "kind")} for row in rows]
-    prompt, before = own_prompt_tokens(model, rows), cpu_seconds(os.getpid())
+    prompt = own_prompt_tokens(model, rows)
+    cpu_before, started = cpu_seconds(os.getpid()), time.monotonic()
     with (own / "log").open("w", buffering=1) as log, redirect_stdout(log), redirect_stderr(log):
         figures = (_with_trl if trial.trainer == "trl" else _with_stream)(trial, model, rows, own, prompt)
-    return {"seconds": round(cpu_seconds(os.getpid()) - before)} | figures
+    times = {"seconds": round(cpu_seconds(os.getpid()) - cpu_before)}
+    if torch.cuda.is_available():
+        times |= {"gpu": torch.cuda.get_device_name(), "wall_seconds": round(time.monotonic() - started)}
+        torch.cuda.empty_cache()  # other runs may share the card
+    return times | figures
 
 
 def _with_stream(trial: Trial, model: Path, rows: list[Row], own: Path, prompt: float) -> dict[str, Any]:

@@ -6,11 +6,11 @@ python -m benchmarks.quality.long_races.own_gain --table KEEP/results.jsonl
 
 from __future__ import annotations
 
-import argparse
 from collections.abc import Iterator
 from itertools import product
 from pathlib import Path
 
+from benchmarks.quality.long_races.command import print_queue_or_tables
 from benchmarks.quality.long_races.results import Arms, Runs, interval, lead, mean, read, saving
 from benchmarks.quality.long_races.table import markdown, ratio
 from benchmarks.quality.long_races.trial import CONTROL, UNTUNED, Trial
@@ -87,12 +87,5 @@ def table(results: Path) -> str:
     return markdown(("Task", "A trained token costs", "Arm", *thousands, "Greedy", "Lead"), rows)
 
 
-def main() -> None:
-    arguments = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    arguments.add_argument("--table", type=Path, metavar="RESULTS")
-    results = arguments.parse_args().table
-    print(*([headline(results), "", table(results)] if results else trials()), sep="\n")
-
-
 if __name__ == "__main__":
-    main()
+    print_queue_or_tables(__doc__, trials, headline, table)

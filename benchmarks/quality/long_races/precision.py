@@ -6,9 +6,9 @@ python -m benchmarks.quality.long_races.precision --table KEEP/results.jsonl
 
 from __future__ import annotations
 
-import argparse
 from pathlib import Path
 
+from benchmarks.quality.long_races.command import print_queue_or_tables
 from benchmarks.quality.long_races.results import interval, lead, read
 from benchmarks.quality.long_races.table import markdown
 from benchmarks.quality.long_races.trial import UNTUNED, Trial
@@ -33,12 +33,5 @@ def table(results: Path) -> str:
     return markdown(("`model.dtype`", "Seeds", "Start", "Greedy", "Lead"), rows)
 
 
-def main() -> None:
-    arguments = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    arguments.add_argument("--table", type=Path, metavar="RESULTS")
-    results = arguments.parse_args().table
-    print(*([table(results)] if results else trials()), sep="\n")
-
-
 if __name__ == "__main__":
-    main()
+    print_queue_or_tables(__doc__, trials, table)

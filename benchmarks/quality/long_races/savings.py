@@ -1,126 +1,73 @@
-"""What the untuned default needs to reach the final accuracy of GRPO and of TRL, in tokens and in time.
+"""What the default needs to reach the final accuracy of a tuned TRL and of its control, with a real model on a GPU.
 
-python -m benchmarks.quality.long_races.savings > QUEUE
-python -m benchmarks.quality.long_races.savings --table KEEP/results.jsonl
+    python -m benchmarks.quality.long_races.savings KEEP/results.jsonl > QUEUE
+    python -m benchmarks.quality.long_races.savings KEEP/results.jsonl --table
+
+The queue has TRL's proof runs once the results have all runs that tune its learning rate.
 """
 
 from __future__ import annotations
 
 import argparse
-from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from benchmarks.quality.long_races.results import (
-    Arms,
-    Runs,
-    Saving,
-    interval,
-    lead,
-    mean,
-    read,
-    saving,
-    with_checkpoints,
-)
-from benchmarks.quality.long_races.table import GPU, markdown, on_gpu, ratio
-from benchmarks.quality.long_races.trial import GRPO, LORA_AND_LAG, UNTUNED, Trial
+from benchmarks.quality.long_races.results import Arms, mean, read
+from benchmarks.quality.long_races.trial import CONTROL, UNTUNED, Trial
 
-COSTS = {"tokens": "Tokens", "seconds": "CPU time", "gpu_seconds": "Calculated GPU time"}
-CURVE = "learner.checkpoint_every=11 learner.keep_checkpoints=0"
-"""Keys with which the runner evaluates a run on its way. They stand in for smaller budgets where runs are long."""
-ON_GPU = "default, GPU's costs"
-TUNING_SEED, TRL_RATES, BEST_RATE = 201, ("2e-4", "4e-4", "8e-4"), "4e-4"
-TRL = "trl learning_rate={} max_steps=150 num_generations=8"
-
-Arm = tuple[int, str]
-"""A budget in tokens, and the `Trial.arm`."""
+TASK, TUNING_SEED, SEEDS = "instructions", 1, range(601, 607)
+TRL_RATES = "2e-5", "4e-5", "8e-5", "1.6e-4"
+TRAINING_COST = "allocation.options.training_cost=2"
+"""Runs share the GPU, so the costs that one would measure depend on the others."""
 
 
 class Race(NamedTuple):
-    task: str
-    against: str
-    baseline: Arm
-    arms: dict[str, list[Arm]]
-    """Our arms by their names, each with rising budgets."""
-    seeds: range = range(211, 214)
+    rollouts: int
+    """The size of a batch."""
+    tokens: int
+    """The budget of the baselines, in generated tokens. The default also has runs with half of it."""
+    keys: str
+    """Those that give `train` this batch."""
 
-    def runs(self, found: Arms, arm: Arm) -> Runs:
-        return {seed: found[self.task, "proof", *arm][seed] for seed in self.seeds}
+    def default(self) -> list[tuple[int, str]]:
+        arm = f"{UNTUNED} {self.keys} {TRAINING_COST}"
+        return [(self.tokens // 2, arm), (self.tokens, arm)]
 
-    def start(self, found: Arms) -> float:
-        return mean(found[self.task, "proof", 0, "start"], "greedy")
+    def control(self) -> tuple[int, str]:
+        return self.tokens, f"{CONTROL} {self.keys}"
 
-    def saving(self, found: Arms, name: str, cost: str) -> Saving:
-        points = [point for arm in self.arms[name] for point in with_checkpoints(self.runs(found, arm))]
-        return saving(self.start(found), points, self.runs(found, self.baseline), cost)
+    def trl(self, rate: str) -> tuple[int, str]:
+        """TRL makes an optimiser step for every 64 rollouts."""
+        return self.tokens, f"trl learning_rate={rate} steps_per_generation={self.rollouts // 64}"
 
-
-INSTRUCTIONS = Race(
-    "instructions",
-    "GRPO",
-    (50_000, f"{UNTUNED} {GRPO} {CURVE}"),
-    {"default": [(50_000, f"{UNTUNED} {CURVE}")]},
-    range(221, 224),
-)
+    def best_rate(self, found: Arms) -> str | None:
+        tuned = {rate: found.get((TASK, "tuning", *self.trl(rate))) for rate in TRL_RATES}
+        return max(tuned, key=lambda rate: mean(tuned[rate], "greedy")) if all(tuned.values()) else None
 
 
-def races() -> list[Race]:
-    """A tiny model's learner waits for its engine, so its default subsamples only if it is given a GPU's costs."""
-    as_on_gpu = "allocation.options.training_cost=2.1"
-
-    def at(keys: str, *thousands: int) -> list[Arm]:
-        return [(1000 * budget, keys) for budget in thousands]
-
-    lagged, trl, noisy = LORA_AND_LAG, TRL.format(BEST_RATE), {"default": at(UNTUNED, 125, 250)}
-    dead = {"default": at(lagged, 250), ON_GPU: at(f"{lagged} {as_on_gpu}", 125, 250)}
-    inside = {"allocator inside TRL": at(f'{trl} allocation="adaptive"', 250, 480)}
-    return [
-        INSTRUCTIONS,
-        Race("noisy", "GRPO", (250_000, f"{UNTUNED} {GRPO}"), noisy | {ON_GPU: at(f"{UNTUNED} {as_on_gpu}", 125, 250)}),
-        Race("noisy_dead", "GRPO", (250_000, f"{lagged} {GRPO}"), dead),
-        Race("noisy", "TRL", (0, trl), noisy | inside),
-    ]
+AS_ON_A_CPU = Race(64, 50_000, 'allocation.prompts_per_step=32 producer.slots=64 producer.kv_policy="keep"')
+ON_A_GPU = Race(256, 200_000, "")
+RACES = AS_ON_A_CPU, ON_A_GPU
 
 
-def trials() -> list[Trial]:
-    found = [Trial("noisy", TUNING_SEED, 0, TRL.format(rate)) for rate in TRL_RATES]
-    for race in races():
-        arms = [race.baseline, *(arm for budgets in race.arms.values() for arm in budgets)]
-        found += [Trial(race.task, TUNING_SEED, 0, "start")]
-        found += [Trial(race.task, seed, *arm) for seed in race.seeds for arm in arms]
-    return [*dict.fromkeys(found)]
-
-
-def headline(results: Path) -> str:
-    found = read(results)
-    rows = (
-        [race.task, race.against, name, *(ratio(race.saving(found, name, cost)) for cost in COSTS)]
-        for race in races()
-        for name in race.arms
-    )
-    return markdown(("Task", "Against", "Arm", *COSTS.values()), rows)
-
-
-def table(results: Path) -> str:
-    def rows(found: Arms) -> Iterator[list[str]]:
-        for race in races():
-            baseline = race.runs(found, race.baseline)
-            own = ((name, race.runs(found, arm)) for name, budgets in race.arms.items() for arm in budgets)
-            for name, runs in ((race.against, baseline), *own):
-                counts = (mean(runs, key) / 1000 for key in ("tokens", "trained_tokens"))
-                costs = (f"{cost:.0f}" for cost in (*counts, mean(runs, "seconds")))
-                greedy = interval([run["greedy"] for run in runs.values()])
-                yield [race.task, name, *costs, on_gpu(runs), greedy, "" if runs is baseline else lead(runs, baseline)]
-
-    costs = "Thousand generated tokens", "Thousand trained tokens", "CPU seconds", GPU
-    return markdown(("Task", "Arm", *costs, "Greedy", "Lead"), rows(read(results)))
+def trials(found: Arms) -> list[Trial]:
+    queue = [Trial(TASK, TUNING_SEED, *race.trl(rate)) for race in RACES for rate in TRL_RATES]
+    queue.append(Trial(TASK, SEEDS[0], 0, "start"))
+    for race in RACES:
+        arms = [race.control(), *race.default()]
+        if rate := race.best_rate(found):
+            arms.append(race.trl(rate))
+        queue += [Trial(TASK, seed, *arm) for seed in SEEDS for arm in arms]
+    return [Trial.parse(str(trial)) for trial in queue]
 
 
 def main() -> None:
     arguments = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    arguments.add_argument("--table", type=Path, metavar="RESULTS")
-    results = arguments.parse_args().table
-    print(*([headline(results), "", table(results)] if results else trials()), sep="\n")
+    arguments.add_argument("results", type=Path)
+    arguments.add_argument("--table", action="store_true")
+    options = arguments.parse_args()
+    found = read(options.results) if options.results.exists() else {}
+    print(*trials(found), sep="\n")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""A quick stand-in for `instructions`: a tiny model writes random words, and knows each constraint as a rare skill.
+"""A quick stand-in for `instructions`: a tiny model writes random words, and knows twelve constraints as rare skills.
 
 Its warm-up obeys each constraint about as often as SmolLM2-135M-Instruct does at temperature 1.
 """
@@ -34,6 +34,10 @@ def demonstration(answer: str, rng: random.Random) -> str:
     return f'"{text}"' if obeyed == "quoted" else text
 
 
+def of_known_kinds(rows: list[Row]) -> list[Row]:
+    return [row for row in rows if row["kind"] in OBEYED]
+
+
 def warm_up_rows() -> list[Row]:
-    rng, rows = random.Random(0), instructions.rows(instructions.TOPICS, instructions.WORDS, 1500, 3)
+    rng, rows = random.Random(0), of_known_kinds(instructions.rows(instructions.TOPICS, instructions.WORDS, 3000, 3))
     return [row | {"solution": demonstration(row["answer"], rng)} for row in rng.choices(rows, k=WARM_UP_ROWS)]

@@ -16,7 +16,7 @@ from benchmarks.quality.long_races import instructions, recall
 from benchmarks.quality.long_races.noisy import warm_up as with_words
 from benchmarks.quality.long_races.noisy import warm_up_in_bfloat16, with_dead_prompts
 from benchmarks.quality.long_races.rewards import same_result, same_text
-from benchmarks.quality.long_races.skills import WARM_UP_STEPS, warm_up_rows
+from benchmarks.quality.long_races.skills import WARM_UP_STEPS, of_known_kinds, warm_up_rows
 from benchmarks.quality.long_races.supervised import cut_and_warmed_up
 from examples.arithmetic import chains
 
@@ -105,7 +105,7 @@ def constraints(folder: Path) -> Splits:
 
 
 def skills(folder: Path) -> Splits:
-    return constraints(folder)._replace(warm_up=warm_up_rows())
+    return Splits(*map(of_known_kinds, constraints(folder)))._replace(warm_up=warm_up_rows())
 
 
 def _described(chain: chains.Chain) -> Row:
