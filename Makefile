@@ -156,10 +156,10 @@ test-other-releases: $(WITH_VLLM) $(UV)
 	$(BIN)/python ops/check_vllm.py
 	$(PIP) --no-deps --upgrade --target build/renderers renderers
 	PYTHONPATH=$(CURDIR)/build/renderers $(BIN)/pytest --quiet tests/producers/test_agents.py tests/producers/test_tools.py \
-	$(addprefix tests/environments/test_,history.py renderers.py tools.py)
+	$(addprefix tests/tasks/environments/test_,history.py renderers.py tools.py)
 	$(UV) venv --quiet --clear --python $(BIN)/python build/older
 	$(UV) pip install --quiet --python build/older -e . verifiers==0.3.1 renderers==0.1.10 transformers
-	OLDER=$(CURDIR)/build/older/bin/python $(BIN)/pytest --quiet tests/data/test_tasks.py -k older_environment
+	OLDER=$(CURDIR)/build/older/bin/python $(BIN)/pytest --quiet tests/tasks/data/test_environment_tasks.py -k older_environment
 
 # The commands of the Dockerfile and of SkyPilot's set-up, without a GPU. It needs root and micromamba; ten minutes.
 test-images: $(READY)
@@ -180,7 +180,7 @@ $(UV):
 
 # Deployment files go through the tools they are for, pages through a browser, figures to the trackers; a real Prometheus
 # scrapes a real run and is asked every query of the dashboards and alerts.
-OPS_TESTS := tests/metrics tests/end_to_end/test_ops.py tests/display/test_report_page.py
+OPS_TESTS := tests/stream/metrics tests/end_to_end/test_ops.py tests/runner/display/test_report_page.py
 ops-check: ops-files ops-programs
 	GVM_STREAM_OPS_CHECK=1 $(BIN)/pytest --quiet $(OPS_TESTS)
 

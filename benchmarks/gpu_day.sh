@@ -32,8 +32,8 @@ cpu)
     training=(--run.steps=20)
     short=(--model.dtype=bfloat16 --allocation.prompts_per_step=8)
     attention=eager
-    nccl=(env "PYTHONPATH=$PWD/tests/support/without_nccl:$PWD/gvm_stream/children:$PWD")
-    serve=(env VLLM_CPU_OMP_THREADS_BIND=nobind TORCHDYNAMO_DISABLE=1 "PYTHONPATH=$PWD/gvm_stream/children")
+    nccl=(env "PYTHONPATH=$PWD/tests/support/without_nccl:$PWD/gvm_stream/dependencies/children:$PWD")
+    serve=(env VLLM_CPU_OMP_THREADS_BIND=nobind TORCHDYNAMO_DISABLE=1 "PYTHONPATH=$PWD/gvm_stream/dependencies/children")
     serve+=("$python" -m vllm.entrypoints.openai.api_server --enforce-eager --no-enable-chunked-prefill --model)
     ;;
 cuda | gpu)
@@ -77,7 +77,7 @@ short+=(--run.producers=1 --learner.ranks=1 --learner.weights_dir=auto)
 lora=(--learner.lora_rank=8 --learner.lr=1e-4)
 qlora=("${lora[@]}" --model.quantization=nf4-double)
 dtype=bfloat16
-[[ $device == cpu ]] || dtype=$("$python" -c 'from gvm_stream.gpu_info import *; print(automatic_dtype("cuda"))')
+[[ $device == cpu ]] || dtype=$("$python" -c 'from gvm_stream.common.gpu_info import *; print(automatic_dtype("cuda"))')
 
 # shellcheck disable=SC2317 # step calls it
 with_server() {

@@ -2,10 +2,10 @@
 
 import sys
 
+from gvm_stream.common.processes.program import run_program
 from gvm_stream.dependencies.installed import install_advice, missing, unsupported_system
 from gvm_stream.dependencies.own_version import own_version
 from gvm_stream.errors import INTERRUPTED
-from gvm_stream.processes.program import run_program
 
 
 def main() -> int:
@@ -23,7 +23,7 @@ def main() -> int:
         )
         return 2
     try:
-        from gvm_stream.cli import main
+        from gvm_stream.commands.cli import main
     except KeyboardInterrupt:
         return INTERRUPTED
     return main()

@@ -24,7 +24,7 @@ from __future__ import annotations
 import json
 import re
 
-from gvm_stream.credentials import hidden
+from gvm_stream.common.credentials import hidden
 
 _CONTROL = re.compile("[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
 """Control characters, line breaks, marks that turn the direction of writing around, and halves of characters."""

@@ -1,4 +1,5 @@
-"""The record that carries a rollout from the wire to the gradient. `wire/samples.py` makes it of messages."""
+"""The record that carries a rollout from the wire to the gradient. `stream/protocol/samples.py` makes it of
+messages."""
 
 from __future__ import annotations
 
@@ -10,7 +11,7 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from gvm_stream.reward_signal import RewardScale
+from gvm_stream.common.reward_signal import RewardScale
 
 Int32 = npt.NDArray[np.int32]
 Float32 = npt.NDArray[np.float32]

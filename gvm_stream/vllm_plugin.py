@@ -9,6 +9,6 @@ from gvm_stream.dependencies.installed import missing
 def register() -> None:
     """Make the weight transfer known to vLLM. Where only the allocator library is installed, nobody needs it."""
     if not missing():
-        from gvm_stream.weights.vllm_transfer import register as register_transfer
+        from gvm_stream.stream.weights.vllm_transfer import register as register_transfer
 
         register_transfer()

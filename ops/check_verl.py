@@ -43,7 +43,7 @@ def main(*versions: str) -> int:
             "-W",
             "ignore",
             "tests/integrations/test_verl.py",
-            "tests/test_private_names.py",
+            "tests/dependencies/test_private_names.py",
             "-k",
             "verl",
         ]

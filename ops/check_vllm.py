@@ -25,7 +25,7 @@ from packaging.requirements import Requirement
 from packaging.version import Version
 
 ROOT = Path(__file__).parents[1]
-TRANSFER = ("tests/weights/test_nccl.py", "-k", "hangs or without_nccl or not_there or share_one")
+TRANSFER = ("tests/stream/weights/test_nccl.py", "-k", "hangs or without_nccl or not_there or share_one")
 
 
 def allowed(version: str) -> bool:
@@ -65,7 +65,7 @@ def try_engine() -> None:
     if Version(vllm.__version__) >= Version("0.34"):
         CpuPlatform.get_cpu_architecture = classmethod(lambda cls: CpuArchEnum.ARM)
     from gvm_stream.producers.engines.vllm.engine import VllmEngine, start_vllm
-    from gvm_stream.weights.causal_lm import expected_shapes
+    from gvm_stream.stream.weights.causal_lm import expected_shapes
     from tests.support.tiny_models import random_prompts, requests_for, run, save_tiny_model
 
     with tempfile.TemporaryDirectory() as folder:

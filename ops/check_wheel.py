@@ -35,15 +35,15 @@ OLDEST = {"oldest": ("run", "lora"), "oldest-images": ("images",)}
 CONDA = {"conda": "3.12", "pinned": f"3.{sys.version_info.minor}", "newest-python": None}
 """The kinds with a Python of conda-forge, and its version if that is known beforehand."""
 TOOLS = ("hypothesis", "pillow", "pytest", "pytest-timeout", "pytest-trio", "pytest-xdist")
-LIVES = ("tests/end_to_end/test_installed_families.py", "tests/test_private_names.py")
+LIVES = ("tests/end_to_end/test_installed_families.py", "tests/dependencies/test_private_names.py")
 FAMILIES = (
     *(*LIVES, "tests/end_to_end/test_matrix.py"),
-    *("tests/models/test_adapters.py", "tests/models/test_families.py", "tests/data/test_data_forms.py"),
-    *("tests/migrate/test_stored_runs.py", "tests/wire/test_wire.py"),
+    *("tests/models/test_adapters.py", "tests/models/test_families.py", "tests/tasks/data/test_data_forms.py"),
+    *("tests/broker/migrate/test_stored_runs.py", "tests/stream/protocol/test_wire.py"),
 )
 OF_OTHER_EXTRAS = "environment or agent or tools or qlora or adamw_8bit"
 SHORT = f"(train_resume_reload and not ({OF_OTHER_EXTRAS})) or not test_matrix.py"
-IMAGES = ("tests/data/test_images.py", "tests/data/test_image_files.py")
+IMAGES = ("tests/tasks/images/test_rows.py", "tests/tasks/images/test_image_files.py")
 SYSTEMS = (*LIVES, "tests/end_to_end/test_installed_systems.py")
 TESTS = {
     "conda": SYSTEMS,

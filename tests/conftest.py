@@ -18,9 +18,9 @@ from tempfile import TemporaryDirectory
 import pytest
 from hypothesis import HealthCheck, settings
 
-from gvm_stream import user_code
+from gvm_stream.common import user_code
+from gvm_stream.common.processes.program import RARELY
 from gvm_stream.dependencies.unmatched import hide_unmatched
-from gvm_stream.processes.program import RARELY
 
 # Tests run side by side, on tiny models: more threads would only spin while they wait for each other.
 os.environ.setdefault("OMP_NUM_THREADS", "1")

@@ -6,8 +6,8 @@ import numpy as np
 from msgspec.structs import replace
 
 from gvm_stream.sample import SampleKind, is_evaluation
-from gvm_stream.wire.payload import CONTEXT, OBSERVED
-from gvm_stream.wire.samples import decode_group
+from gvm_stream.stream.protocol.payload import CONTEXT, OBSERVED
+from gvm_stream.stream.protocol.samples import decode_group
 from tests.support.train_groups import group, rollout
 
 SPANS = ((4, 0, 1), (OBSERVED, 1, 3), (5, 3, 4), (OBSERVED, 4, 5), (CONTEXT, 5, 7), (5, 7, 9), (CONTEXT, 9, 10))

@@ -14,10 +14,10 @@ from datasets import Dataset
 from transformers import AutoTokenizer, TrainerCallback
 
 from gvm_stream.allocator import FixedGroups
+from gvm_stream.common.processes.system import keep_freed_memory
 from gvm_stream.integrations.trl import GRPOTrainer
 from gvm_stream.learner.main import KEPT_BYTES
 from gvm_stream.models.precision import fast_products
-from gvm_stream.processes.system import keep_freed_memory
 
 FIELDS = {
     "max_steps": 300,

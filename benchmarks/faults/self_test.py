@@ -34,16 +34,16 @@ from benchmarks.common.report import finish, machine, parser, say
 from gvm_stream.commands.arguments import example_file
 from gvm_stream.config.file import load_config
 from gvm_stream.errors import ModelError
-from gvm_stream.learner.distributed import weights_of
+from gvm_stream.learner.distributed.sharding import weights_of
 from gvm_stream.learner.model import load_model
-from gvm_stream.learner.publisher import canary_of, rounding_of
+from gvm_stream.learner.publishing.publisher import canary_of, rounding_of
 from gvm_stream.models.precision import fast_products
 from gvm_stream.producers.engine_thread import difference_from
 from gvm_stream.producers.main import prepare_engine
-from gvm_stream.producers.reference import reference_logits
+from gvm_stream.producers.reference_logits import reference_logits
 from gvm_stream.producers.self_test import PROMPT, RESPONSES, TEMPERATURES, TOKENS, self_test
 from gvm_stream.producers.weight_updates import canary_tolerance
-from gvm_stream.weights.causal_lm import expected_shapes
+from gvm_stream.stream.weights.causal_lm import expected_shapes
 
 SAMPLING: dict[str, Callable[[float], dict[str, float]]] = {
     "temperature ignored": lambda temperature: {"temperature": 1.0},

@@ -14,7 +14,7 @@ from benchmarks.quality.long_races.table import markdown
 from gvm_stream.config import Config, step_budget
 from gvm_stream.runner.gpus.timing import BatchSeconds, EngineSeconds, engine_seconds, shares_gpus
 from gvm_stream.runner.gpus.updates import UpdateSeconds
-from gvm_stream.sizing.weights_folder import SharedMemory
+from gvm_stream.stream.sizing.weights_folder import SharedMemory
 from tests.support.described_cards import CARDS, QWEN, drafted, machine
 
 MACHINES = ("T4", 1), ("24 GB", 1), ("80 GB", 1), ("80 GB", 8)

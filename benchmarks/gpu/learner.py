@@ -26,10 +26,10 @@ from torch.profiler import profile
 from transformers import LlamaConfig, LlamaForCausalLM
 
 from benchmarks.common.report import finish, machine, parser, say
+from gvm_stream.common.gpu_info import automatic_dtype
 from gvm_stream.estimators.losses import PolicyGradient, Responses
-from gvm_stream.gpu_info import automatic_dtype
 from gvm_stream.learner.model import checkpoint_layers
-from gvm_stream.learner.passes import PassPlanner
+from gvm_stream.learner.step.micro_batches import PassPlanner
 from gvm_stream.models.forward import response_logprobs, response_states
 from gvm_stream.models.grad_norm import cheaper, lm_head_grad_sq_norms
 from gvm_stream.models.packing import MicroBatch, micro_batch, padding_share

@@ -42,17 +42,17 @@ from benchmarks.common.report import finish, free_address, machine, parser, say
 from gvm_stream.allocator.types import Scored
 from gvm_stream.config import Config
 from gvm_stream.config.file import load_config
-from gvm_stream.data.chat_template import end_token_ids
-from gvm_stream.data.prepare import load_tokenizer, prepare_prompts
-from gvm_stream.data.prompts import Prompt
-from gvm_stream.learner.distributed import weights_of
-from gvm_stream.learner.publisher import canary_of
-from gvm_stream.weights.causal_lm import checkpoint_names, load_causal_lm
-from gvm_stream.weights.publish import publish
-from gvm_stream.wire import messages as m
-from gvm_stream.wire.codec import decode_to_allocator, encode
-from gvm_stream.wire.zap import listening
-from gvm_stream.wire.zmq_trio import ZmqSocket
+from gvm_stream.learner.distributed.sharding import weights_of
+from gvm_stream.learner.publishing.publisher import canary_of
+from gvm_stream.stream.protocol import messages as m
+from gvm_stream.stream.protocol.authentication import listening
+from gvm_stream.stream.protocol.codec import decode_to_allocator, encode
+from gvm_stream.stream.protocol.zmq_trio import ZmqSocket
+from gvm_stream.stream.weights.causal_lm import checkpoint_names, load_causal_lm
+from gvm_stream.stream.weights.publish import publish
+from gvm_stream.tasks.data.chat_template import end_token_ids
+from gvm_stream.tasks.data.prepare import load_tokenizer, prepare_prompts
+from gvm_stream.tasks.data.prompts import Prompt
 
 CONFIG = Path(__file__).parents[2] / "examples" / "arithmetic_groups.toml"
 SAMPLES = 8

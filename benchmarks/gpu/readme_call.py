@@ -14,7 +14,7 @@ import pyarrow.parquet
 import gvm_stream
 from gvm_stream.config.data import prompt_sources
 from gvm_stream.config.file import load_config
-from gvm_stream.data.rows.source import SourceRows
+from gvm_stream.tasks.data.rows.source import SourceRows
 
 if __name__ == "__main__":
     config, folder = load_config(Path(sys.argv[1])), Path(sys.argv[2])

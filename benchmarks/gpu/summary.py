@@ -14,15 +14,15 @@ from statistics import fmean
 from typing import Any
 
 from benchmarks.common.report import machine
+from gvm_stream.common.processes.system import total_memory
 from gvm_stream.config.dotted_keys import own_keys, values_of
 from gvm_stream.config.file import load_config
 from gvm_stream.dependencies.unmatched import hide_unmatched
 from gvm_stream.errors import GvmStreamError
-from gvm_stream.processes.system import total_memory
 from gvm_stream.runner.gpus.fitting import changed
 from gvm_stream.runner.gpus.placement import described, place, visible_gpus
 from gvm_stream.runner.gpus.timing import BatchSeconds, shares_gpus
-from gvm_stream.sizing.memory_needs import learner_memory, reduces_once, shape_of
+from gvm_stream.stream.sizing.memory_needs import learner_memory, reduces_once, shape_of
 
 TARGETS = (
     ("learner-0.5b", ("checkpointed", "mfu"), ">=", 0.34),

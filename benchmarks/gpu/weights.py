@@ -25,14 +25,14 @@ import torch
 from benchmarks.common.report import finish, free_address, machine, parser, say
 from benchmarks.gpu.learner import SIZES, low_dtype, make_model
 from gvm_stream.config import StreamSection
-from gvm_stream.learner.publisher import canary_of
+from gvm_stream.learner.publishing.publisher import canary_of
 from gvm_stream.models.precision import dtype_name
 from gvm_stream.producers.engine_thread import difference_from
 from gvm_stream.producers.engines.vllm import environment
-from gvm_stream.weights.causal_lm import expected_shapes
-from gvm_stream.weights.publish import publish
-from gvm_stream.weights.sidecar import sidecar
-from gvm_stream.wire.messages import WeightsInfo
+from gvm_stream.stream.protocol.messages import WeightsInfo
+from gvm_stream.stream.weights.causal_lm import expected_shapes
+from gvm_stream.stream.weights.publish import publish
+from gvm_stream.stream.weights.sidecar import sidecar
 
 Way = Literal["file", "nccl"]
 MAX_LENGTH = 2048
@@ -75,7 +75,9 @@ def measure(way: Way, model_path: Path, folder: Path, infos: Sequence[WeightsInf
     section = msgspec.json.encode(stream).decode()
     with visible(GPUS[0]):
         sender = (
-            sidecar("gvm_stream.weights.nccl_sender", str(folder), section, "cuda") if way == "nccl" else nullcontext()
+            sidecar("gvm_stream.stream.weights.nccl_sender", str(folder), section, "cuda")
+            if way == "nccl"
+            else nullcontext()
         )
         sender.__enter__()
     try:

@@ -36,23 +36,27 @@ from transformers import Qwen2Config  # noqa: E402
 from benchmarks.gpu.learner import SIZES  # noqa: E402
 from gvm_stream.config import Config  # noqa: E402
 from gvm_stream.config.file import load_config  # noqa: E402
-from gvm_stream.learner import distributed, forward_backward, model, publisher, trainer, update_kl  # noqa: E402
+from gvm_stream.learner import model, trainer  # noqa: E402
+from gvm_stream.learner.distributed import sharding  # noqa: E402
+from gvm_stream.learner.distributed.ranks import Ranks  # noqa: E402
+from gvm_stream.learner.learning_rate import update_kl  # noqa: E402
+from gvm_stream.learner.learning_rate.probe_responses import MAX_PROMPTS, MAX_TOKENS  # noqa: E402
 from gvm_stream.learner.optimizers import adamw_8bit  # noqa: E402
 from gvm_stream.learner.optimizers.filter import GradientFilter  # noqa: E402
-from gvm_stream.learner.passes import PassPlanner  # noqa: E402
-from gvm_stream.learner.probe_responses import MAX_PROMPTS, MAX_TOKENS  # noqa: E402
-from gvm_stream.learner.ranks import Ranks  # noqa: E402
-from gvm_stream.learner.step_metrics import StepMetrics  # noqa: E402
-from gvm_stream.learner.tree_costs import TreeCosts  # noqa: E402
+from gvm_stream.learner.publishing import publisher  # noqa: E402
+from gvm_stream.learner.step import forward_backward  # noqa: E402
+from gvm_stream.learner.step.micro_batches import PassPlanner  # noqa: E402
+from gvm_stream.learner.step.prefix_tree_costs import TreeCosts  # noqa: E402
+from gvm_stream.learner.step.step_metrics import StepMetrics  # noqa: E402
 from gvm_stream.models import adapters, fused_logits, logprobs  # noqa: E402
 from gvm_stream.models.loading import load_skeleton  # noqa: E402
 from gvm_stream.models.quantized_layers import compute_in, is_quantized, quantizable_layers  # noqa: E402
 from gvm_stream.models.tree_attention import BLOCK  # noqa: E402
 from gvm_stream.sample import Sample  # noqa: E402
-from gvm_stream.sizing import memory_needs  # noqa: E402
-from gvm_stream.sizing.memory_needs import learner_memory, measures_in_float32, shape_of  # noqa: E402
-from gvm_stream.weights.canary import LENGTH, canary_logprobs  # noqa: E402
-from gvm_stream.wire.messages import Canary  # noqa: E402
+from gvm_stream.stream.protocol.messages import Canary  # noqa: E402
+from gvm_stream.stream.sizing import memory_needs  # noqa: E402
+from gvm_stream.stream.sizing.memory_needs import learner_memory, measures_in_float32, shape_of  # noqa: E402
+from gvm_stream.stream.weights.canary import LENGTH, canary_logprobs  # noqa: E402
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "qwen2.5-math-7b-16x80gb.toml"
 """bfloat16, gradient checkpointing, and passes of 16,384 tokens."""
@@ -186,7 +190,7 @@ def faked(ranks: int) -> Iterator[None]:
             dist.init_process_group("fake", store=FakeStore(), rank=0, world_size=ranks)
             stack.callback(dist.destroy_process_group)
             mesh = init_device_mesh("cpu", (ranks,))
-            stack.enter_context(patch.object(distributed, "init_device_mesh", lambda *_: mesh))
+            stack.enter_context(patch.object(sharding, "init_device_mesh", lambda *_: mesh))
         for target, name, value in (
             (model, "load_model", fake_model),
             (adapters, "MERGE_BLOCK", 1 << 40),  # a GPU merges whole tensors

@@ -21,8 +21,8 @@ import numpy as np
 import psutil
 
 from benchmarks.common.report import finish, machine, parser
-from gvm_stream.weights import delta
-from gvm_stream.weights.files import checksum, read_chunk
+from gvm_stream.stream.weights import delta
+from gvm_stream.stream.weights.checksums import checksum, read_chunk
 
 REPEATS = 3
 
@@ -65,7 +65,7 @@ def time_delta(file: Path) -> dict[str, float]:
 
 
 def time_merge(folder: Path) -> dict[str, object]:
-    command, pipe = [sys.executable, "-m", "gvm_stream.weights.merger", str(folder), "bfloat16"], subprocess.PIPE
+    command, pipe = [sys.executable, "-m", "gvm_stream.stream.weights.merger", str(folder), "bfloat16"], subprocess.PIPE
     target, times = folder / "merged", []
     with psutil.Popen(command, stdin=pipe, stdout=pipe, text=True, bufsize=1) as merger:
         for _ in range(1 + REPEATS):  # the first loads the model

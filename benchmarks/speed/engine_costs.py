@@ -24,7 +24,7 @@ from gvm_stream.dependencies.unmatched import hide_unmatched
 from gvm_stream.producers.engine_thread import difference_from
 from gvm_stream.producers.engines.base import Engine, Request
 from gvm_stream.producers.main import prepare_engine
-from gvm_stream.wire.kept import encode_kept
+from gvm_stream.stream.protocol.kept_tokens import encode_kept
 
 REPEATS, PROMPTS, TOKENS = 2, 16, 8
 TRUNCATIONS = {"top_p 0.9": {"top_p": 0.9}, "top_k 50": {"top_k": 50}}
@@ -33,9 +33,9 @@ TRUNCATIONS = {"top_p 0.9": {"top_p": 0.9}, "top_k 50": {"top_k": 50}}
 def time_updates(config: Config, engine: Engine, folder: Path) -> dict[str, float]:
     import torch
 
+    from gvm_stream.learner.distributed.ranks import Ranks
     from gvm_stream.learner.model import load_and_shard
-    from gvm_stream.learner.publisher import Publisher
-    from gvm_stream.learner.ranks import Ranks
+    from gvm_stream.learner.publishing.publisher import Publisher
 
     model, posted, passes, rows = load_and_shard(config.model.source, config, Ranks()), [], [], []
     for register in (model.register_forward_pre_hook, model.register_forward_hook):

@@ -134,7 +134,7 @@ class Load:
 def measure(batches: list[int], *, steps: int, rounds: int, top_k: int) -> list[dict[str, float]]:
     environment.prepare()
     from gvm_stream.producers.engines.vllm.engine import VllmEngine, start_vllm
-    from gvm_stream.weights.causal_lm import expected_shapes
+    from gvm_stream.stream.weights.causal_lm import expected_shapes
     from tests.support.asynchronous_vllm import scheduling_as_on_a_gpu
     from tests.support.tiny_models import save_tiny_model
 

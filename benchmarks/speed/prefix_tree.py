@@ -22,13 +22,13 @@ def step(case: str, way: str) -> dict[str, float]:
     import numpy as np
     import torch
 
+    from gvm_stream.common.processes.system import keep_freed_memory
     from gvm_stream.config import Config, DataSection, LearnerSection, ModelSection
-    from gvm_stream.learner import forward_backward
     from gvm_stream.learner.main import KEPT_BYTES
     from gvm_stream.learner.model import load_model
+    from gvm_stream.learner.step import forward_backward
     from gvm_stream.learner.trainer import Trainer
-    from gvm_stream.processes.system import keep_freed_memory
-    from gvm_stream.wire.messages import TrainGroup, TrainRollout
+    from gvm_stream.stream.protocol.messages import TrainGroup, TrainRollout
 
     torch.set_num_threads(1)
     keep_freed_memory(KEPT_BYTES)

@@ -18,8 +18,8 @@ from pathlib import Path
 import msgspec
 
 from benchmarks.common.report import finish, machine, parser, say
+from gvm_stream.common.processes.program import module_command
 from gvm_stream.config.file import load_config
-from gvm_stream.processes.program import module_command
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 MODELS = f"{EXAMPLES / 'arithmetic' / 'model'},HuggingFaceTB/SmolLM2-135M-Instruct"
@@ -38,7 +38,9 @@ def cpu_seconds(model: str, form: str, rows: int) -> float:
         )
         settings.with_suffix(".json").write_bytes(msgspec.json.encode(load_config(settings)))
         before = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
-        subprocess.run([*module_command("gvm_stream.data.prepare"), settings.with_suffix(".json"), out], check=True)
+        subprocess.run(
+            [*module_command("gvm_stream.tasks.data.prepare"), settings.with_suffix(".json"), out], check=True
+        )
         return sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]) - before
 
 

@@ -21,12 +21,12 @@ from msgspec.structs import replace
 from threadpoolctl import threadpool_limits
 
 from benchmarks.common.report import finish, machine, parser
-from gvm_stream.broker.dispatcher import Dispatcher
-from gvm_stream.broker.peers import Peer
-from gvm_stream.broker.spool import Changes, Saved
-from gvm_stream.broker.sqlite_spool import SqliteSpool
-from gvm_stream.data.prompts import Prompt, PromptSet
-from gvm_stream.metrics import Metrics
+from gvm_stream.broker.dispatch.dispatcher import Dispatcher
+from gvm_stream.broker.peers.leases import Peer
+from gvm_stream.broker.storage.spool import Changes, Saved
+from gvm_stream.broker.storage.sqlite_spool import SqliteSpool
+from gvm_stream.stream.metrics import Metrics
+from gvm_stream.tasks.data.prompts import Prompt, PromptSet
 from tests.support.desk import Desk, producer
 from tests.support.scripted_peers import config, done, prompt_set, rollout_of
 

@@ -37,7 +37,7 @@ def engine_process(config: Config, pipe: Connection) -> None:
     from gvm_stream.producers.engine_thread import difference_from
     from gvm_stream.producers.engines.base import Request
     from gvm_stream.producers.main import prepare_engine
-    from gvm_stream.weights.source import WeightsSource
+    from gvm_stream.stream.weights.source import WeightsSource
 
     engine, source = prepare_engine(config, "benchmark")[0](), WeightsSource(config.stream, "benchmark")
 
@@ -62,8 +62,8 @@ def measure(folder: Path, model_path: Path, layers: int, engine: str) -> dict[st
     import torch
     from transformers import LlamaConfig, LlamaForCausalLM
 
-    from gvm_stream.learner.publisher import Publisher
-    from gvm_stream.learner.ranks import Ranks
+    from gvm_stream.learner.distributed.ranks import Ranks
+    from gvm_stream.learner.publishing.publisher import Publisher
 
     torch.set_num_threads(1)
     sizes = {"hidden_size": 1024, "intermediate_size": 2816, "num_attention_heads": 16, "vocab_size": 4096}

@@ -12,7 +12,7 @@ from gvm_stream.allocator.planner import Decision, GroupCoefficients, GroupPlann
 from gvm_stream.allocator.prompts import Prompts
 from gvm_stream.allocator.stop_reasons import stop_reason
 from gvm_stream.allocator.types import ClosedGroup, Member, PromptId, Scored
-from gvm_stream.reward_signal import GroupRewards
+from gvm_stream.common.reward_signal import GroupRewards
 
 _BLANK = Member(rollout_id=0, index=0, reward=0.0, tokens=0, oldest_version=0, coefficient=0.0)
 """Template of members: `replace` is faster than the constructor, which translates keywords."""

@@ -12,8 +12,8 @@ from collections.abc import Callable
 import numpy as np
 
 from gvm_stream.allocator.arrays import Bools, Floats
-from gvm_stream.reward_signal import SAME_REWARD as SAME_REWARD
-from gvm_stream.reward_signal import SUCCESS_REWARD
+from gvm_stream.common.reward_signal import SAME_REWARD as SAME_REWARD
+from gvm_stream.common.reward_signal import SUCCESS_REWARD
 
 
 def success_mask(rewards: Floats, successes: Bools | None) -> Bools:

@@ -54,7 +54,7 @@ from gvm_stream.allocator.scheduler import UNMADE, GroupScheduler
 from gvm_stream.allocator.selection.quarantine import GENERAL_FAULT
 from gvm_stream.allocator.settings import Settings, for_policy
 from gvm_stream.allocator.types import ClosedGroup, Disposition, Expired, Outcome, PromptId, Scored, WorkItem
-from gvm_stream.reward_signal import RewardScale
+from gvm_stream.common.reward_signal import RewardScale
 
 STATE_FORMAT = 4
 

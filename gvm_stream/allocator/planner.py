@@ -31,7 +31,7 @@ from gvm_stream.allocator.statistics.grades import Grades
 from gvm_stream.allocator.statistics.reward_scale import RecentRewards, RewardFloor
 from gvm_stream.allocator.statistics.sampling_variance import GroupVariance, SampledGroup
 from gvm_stream.allocator.types import ClosedGroup, Exit, Scored
-from gvm_stream.reward_signal import GroupRewards, RewardScale
+from gvm_stream.common.reward_signal import GroupRewards, RewardScale
 
 MAX_EXPECTED = 64
 """Greatest weight of an evaluation in the prior, in rollouts. Held-out prompts may differ from training prompts."""

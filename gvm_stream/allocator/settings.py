@@ -23,7 +23,7 @@ from gvm_stream.allocator.objectives import Objective, Own
 from gvm_stream.allocator.policies import Capabilities, Coefficient, Design, Policy, PromptStats, make_policy
 from gvm_stream.allocator.selection.retirement import Retirement
 from gvm_stream.allocator.statistics.posterior import Posterior
-from gvm_stream.reward_signal import SUCCESS_REWARD
+from gvm_stream.common.reward_signal import SUCCESS_REWARD
 
 OF_COUNTS = ("memory_versions", "learn_prior", "change_point")
 

@@ -10,7 +10,7 @@ from typing import Literal
 
 import msgspec
 
-from gvm_stream.reward_signal import SUCCESS_REWARD
+from gvm_stream.common.reward_signal import SUCCESS_REWARD
 
 PromptId = str
 """Stable identity of a prompt: a row id, never the text of the prompt."""

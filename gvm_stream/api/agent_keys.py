@@ -13,15 +13,15 @@ from typing import Any, cast, get_type_hints
 
 from gvm_stream.api.arguments import Arguments, Findings, shown
 from gvm_stream.api.functions import save_functions
-from gvm_stream.api.grpo import has_budget
 from gvm_stream.api.reward_keys import NEVER, names_argument, reads_progress, reward_name, weighted_parts
+from gvm_stream.api.trl_config import has_budget
 from gvm_stream.api.trl_notes import NOTES
+from gvm_stream.common.files import write_atomically
 from gvm_stream.config.trl_fields import GrpoArguments
-from gvm_stream.environments.agents.function import agent_problem
-from gvm_stream.environments.factory import CHOICE, REWARDS, EnvironmentReward, FactoryAgent, tools_of
-from gvm_stream.environments.tools.functions import Tool, schema_of
 from gvm_stream.errors import ConfigError, DataError
-from gvm_stream.files import write_atomically
+from gvm_stream.tasks.environments.agents.function import agent_problem
+from gvm_stream.tasks.environments.tools.functions import Tool, schema_of
+from gvm_stream.tasks.environments.trl_factory import CHOICE, REWARDS, EnvironmentReward, FactoryAgent, tools_of
 
 ROWS, HELD_OUT_ROWS = 1024, 16
 """Numbers of empty rows for environments that make their own tasks."""

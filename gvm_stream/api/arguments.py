@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from os import PathLike
 from typing import Any
 
+from gvm_stream.config.wording import Detail
 from gvm_stream.errors import ConfigError, plain
-from gvm_stream.wording import Detail
 
 MAX_SHOWN = 80
 

@@ -13,8 +13,12 @@ from typing import Any, NamedTuple
 import msgspec
 
 from gvm_stream.api.keys import Translated
+from gvm_stream.api.migrate import VERSION, as_recorded
 from gvm_stream.api.staging import STAGING, WRITTEN
-from gvm_stream.broker.resuming import FIXED, SPOOL, changes, read_config, unfinished_notice
+from gvm_stream.broker.fingerprints.fingerprint import CODE, Fingerprint, file_checksum
+from gvm_stream.broker.fingerprints.sources import source_fingerprint
+from gvm_stream.broker.resume.allowed_changes import FIXED, SPOOL, changes, read_config, unfinished_notice
+from gvm_stream.common.files import INPUTS, checkpoint_folders, numbered_folders
 from gvm_stream.config import BUDGETS, Config
 from gvm_stream.config.credentials import referenced
 from gvm_stream.config.data import prompt_sources
@@ -22,14 +26,10 @@ from gvm_stream.config.dotted_keys import values_of
 from gvm_stream.config.file import load_config
 from gvm_stream.config.overrides import Overrides
 from gvm_stream.config.printing import toml_value
-from gvm_stream.data.rows.source import SourceRows
-from gvm_stream.data.store import load_prompt_set
+from gvm_stream.config.wording import PYTHON_CALL
 from gvm_stream.errors import ConfigError, DataError, GvmStreamError
-from gvm_stream.files import INPUTS, checkpoint_folders, numbered_folders
-from gvm_stream.fingerprints.fingerprint import CODE, Fingerprint, file_checksum
-from gvm_stream.fingerprints.sources import source_fingerprint
-from gvm_stream.migrate.calls import VERSION, as_recorded
-from gvm_stream.wording import PYTHON_CALL
+from gvm_stream.tasks.data.prompt_store import load_prompt_set
+from gvm_stream.tasks.data.rows.source import SourceRows
 
 CALL = Path(INPUTS) / "call.json"
 LENGTH = tuple(f"run.{key}" for key in ("steps", *BUDGETS))
@@ -53,7 +53,7 @@ class CallRecord(msgspec.Struct, frozen=True):
     code: str
     """Checksum of the reward functions."""
     version: int = 0
-    """Version of the translation from arguments to keys; see `migrate/calls.py`."""
+    """Version of the translation from arguments to keys; see `api/migrate.py`."""
     reward: Fingerprint | None = None
     """Takes the place of `code`; None in records of earlier releases."""
     own: frozenset[str] = frozenset()

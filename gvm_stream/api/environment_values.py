@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 
-from gvm_stream.credentials import has_public_name, is_path, secret_variables, spellings
+from gvm_stream.common.credentials import has_public_name, is_path, secret_variables, spellings
 
 ANY_LOOK = 16
 """Number of characters from which a value may be a secret although it does not look random."""

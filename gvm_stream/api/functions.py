@@ -34,13 +34,13 @@ import xxhash
 
 from gvm_stream.api.environment_values import LOADER, EnvironmentValues
 from gvm_stream.api.library_settings import patches, settings_code
-from gvm_stream.credentials import with_references
+from gvm_stream.broker.fingerprints.bytecode import nested_codes
+from gvm_stream.broker.fingerprints.objects import LOOK_UPS, functions_fingerprint
+from gvm_stream.broker.fingerprints.sources import MARK
+from gvm_stream.common.credentials import with_references
+from gvm_stream.common.files import write_atomically
+from gvm_stream.common.user_code import NEEDS, SAVED, is_local
 from gvm_stream.errors import ConfigError
-from gvm_stream.files import write_atomically
-from gvm_stream.fingerprints.bytecode import nested_codes
-from gvm_stream.fingerprints.objects import LOOK_UPS, functions_fingerprint
-from gvm_stream.fingerprints.sources import MARK
-from gvm_stream.user_code import NEEDS, SAVED, is_local
 
 SOURCE = """{header}
 

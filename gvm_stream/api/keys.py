@@ -16,10 +16,10 @@ import msgspec
 from gvm_stream.api.agent_keys import FactoryCall, saved_agent, saved_tools
 from gvm_stream.api.arguments import Arguments, Findings, shown
 from gvm_stream.api.data_keys import data_keys, first_row, has_images, with_prompt_keys
-from gvm_stream.api.grpo import GrpoTranslation
 from gvm_stream.api.model_keys import given_model, processor_keys
 from gvm_stream.api.reward_keys import given_reward, trl_convention_keys
-from gvm_stream.broker.rollout_log import EACH
+from gvm_stream.api.trl_config import GrpoTranslation
+from gvm_stream.broker.completions.rollout_log import EACH
 from gvm_stream.config import Config
 from gvm_stream.config.dotted_keys import nested
 from gvm_stream.config.error_messages import bad_values, unknown_keys
@@ -28,8 +28,8 @@ from gvm_stream.config.recipes import option_keys
 from gvm_stream.config.rules.data import takes_images
 from gvm_stream.config.synonyms import REFUSED, SYNONYMS
 from gvm_stream.config.trl_fields import TRL_NAMES, GrpoArguments
+from gvm_stream.config.wording import PYTHON_CALL, Detail
 from gvm_stream.errors import ConfigError
-from gvm_stream.wording import PYTHON_CALL, Detail
 
 if TYPE_CHECKING:
     from gvm_stream.api.model_objects import Origin

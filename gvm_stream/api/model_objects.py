@@ -27,7 +27,7 @@ from gvm_stream.models.files import ADAPTER, is_adapter, with_revision
 from gvm_stream.models.loading import load_base
 from gvm_stream.models.quantization import bitsandbytes_arguments, quantization_name, stored_quantization
 from gvm_stream.models.quantized_layers import quantized_layers
-from gvm_stream.models.rounding import as_evaluated, rounded
+from gvm_stream.models.stochastic_rounding import as_evaluated, rounded
 from gvm_stream.models.tokens import load_tokenizer
 from gvm_stream.models.vision.processor import MODEL_TYPES, load_processor
 

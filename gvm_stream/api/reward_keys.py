@@ -15,10 +15,10 @@ import xxhash
 from gvm_stream.api.arguments import Arguments, Findings, shown
 from gvm_stream.api.functions import referred_to, save_functions
 from gvm_stream.api.reward_models import is_reward_model, reward_model_path, trl_format
+from gvm_stream.broker.fingerprints.bytecode import nested_codes
+from gvm_stream.common.files import write_atomically
 from gvm_stream.config.verifier import VERIFIER_KINDS
 from gvm_stream.errors import ConfigError
-from gvm_stream.files import write_atomically
-from gvm_stream.fingerprints.bytecode import nested_codes
 from gvm_stream.verify.reward.signature import is_for_trl, takes_lists
 from gvm_stream.verify.reward_function import signature_of, undecorated
 

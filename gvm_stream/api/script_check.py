@@ -22,18 +22,18 @@ import msgspec
 import numpy as np
 from msgspec.structs import replace
 
+from gvm_stream.broker.completions.rollout_log import LoggedRollout, read_samples
 from gvm_stream.broker.completions.text import decoder
-from gvm_stream.broker.rollout_log import LoggedRollout, read_samples
 from gvm_stream.config import Config, VerifierSection
 from gvm_stream.config.printing import shortened
 from gvm_stream.config.verifier import functions_of
-from gvm_stream.data.store import load_prompt_set
 from gvm_stream.errors import GvmStreamError, plain
+from gvm_stream.stream.protocol.image_client import with_local_images
+from gvm_stream.tasks.data.prompt_store import load_prompt_set
 from gvm_stream.verify.blocking import BlockingVerifier
 from gvm_stream.verify.frames import frame, read_frame
-from gvm_stream.verify.rules import judge
+from gvm_stream.verify.scoring import judge
 from gvm_stream.verify.verdict import Verdict, VerdictScored, VerifyItem
-from gvm_stream.wire.images import with_local_images
 
 RESPONSES = 16
 TIMEOUT_S = 5.0

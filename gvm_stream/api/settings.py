@@ -10,7 +10,9 @@ import msgspec
 
 from gvm_stream.api.calls import INCIDENTAL, LENGTH, OF_FILE, Match
 from gvm_stream.api.staging import InputFiles
-from gvm_stream.broker.resuming import FIXED, SPOOL
+from gvm_stream.broker.fingerprints.fingerprint import CODE
+from gvm_stream.broker.resume.allowed_changes import FIXED, SPOOL
+from gvm_stream.common.processes.program import importing
 from gvm_stream.config import Config
 from gvm_stream.config.dotted_keys import defaults, dotted, implied_keys, nested, values_of
 from gvm_stream.config.file import load_config, parse_config, resolve_config, values_for_all_hosts
@@ -18,14 +20,12 @@ from gvm_stream.config.origins import KeyOrigin, Origins, read_origins
 from gvm_stream.config.overrides import Overrides
 from gvm_stream.config.recipes import RECIPES
 from gvm_stream.config.resolve import METHOD, merge_stored, with_options
+from gvm_stream.config.wording import PYTHON_CALL
 from gvm_stream.errors import ConfigError, GvmStreamError, StreamError
-from gvm_stream.fingerprints.fingerprint import CODE
-from gvm_stream.learner.retention import LIMIT, MIN_KEPT
-from gvm_stream.processes.program import importing
+from gvm_stream.learner.checkpoints.retention import LIMIT, MIN_KEPT
 from gvm_stream.runner.run import check_address
 from gvm_stream.runner.setup.decisions import decide
 from gvm_stream.runner.setup.draft import Draft
-from gvm_stream.wording import PYTHON_CALL
 
 DECISIONS = "run.toml"
 """The file among the inputs of a run that has each decided key with its reason, as `gvm-stream init` writes it."""

@@ -10,9 +10,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from gvm_stream.common.files import INPUTS, write_atomically
 from gvm_stream.errors import StreamError
-from gvm_stream.files import INPUTS, write_atomically
-from gvm_stream.images.store import IMAGES
+from gvm_stream.tasks.images.store import IMAGES
 
 STAGING = ".gvm-stream-"
 """Name prefix of staging folders."""

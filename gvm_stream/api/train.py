@@ -22,27 +22,27 @@ from gvm_stream.api.script_check import script_check
 from gvm_stream.api.settings import call_origins, new_config, on_free_port, resumed_config
 from gvm_stream.api.staging import InputFiles, staging_folder
 from gvm_stream.api.trl_notes import differences
+from gvm_stream.broker.fingerprints.fingerprint import CODE
+from gvm_stream.broker.fingerprints.run import FINGERPRINTS
 from gvm_stream.broker.history.verdict import verdict_of
-from gvm_stream.broker.resuming import SPOOL
+from gvm_stream.broker.resume.allowed_changes import SPOOL
+from gvm_stream.common.files import checkpoint_folders
+from gvm_stream.common.processes.start_failures import note_releases
 from gvm_stream.config.file import load_config
-from gvm_stream.data.context_window import forget_models
-from gvm_stream.data.images.staged import move_staged_images
+from gvm_stream.config.wording import PYTHON_CALL
 from gvm_stream.dependencies.unmatched import hidden_meanwhile
-from gvm_stream.display.progress import ExtraOutput
 from gvm_stream.errors import ConfigError, DataError, GvmStreamError
-from gvm_stream.files import checkpoint_folders
-from gvm_stream.fingerprints.fingerprint import CODE
-from gvm_stream.fingerprints.run import FINGERPRINTS
-from gvm_stream.heldout_scores import heldout_changes
-from gvm_stream.processes.attempts import note_releases
-from gvm_stream.runner.fork_server import server_for
+from gvm_stream.forks.run_imports import server_for
+from gvm_stream.runner.display.progress import ExtraOutput
 from gvm_stream.runner.gpus.placement import openmp_for
 from gvm_stream.runner.named_checkpoint import require_continuation
 from gvm_stream.runner.run import already_done, check_run, free_folder, supervise
-from gvm_stream.sizing.memory_needs import shape_of
+from gvm_stream.stream.report.heldout_scores import heldout_changes
+from gvm_stream.stream.report.schema import HeldoutChange, rows_by_reason
+from gvm_stream.stream.sizing.memory_needs import shape_of
+from gvm_stream.tasks.data.context_window import forget_models
+from gvm_stream.tasks.images.staged import move_staged_images
 from gvm_stream.verify.reward_function import forget_functions
-from gvm_stream.wire.report import HeldoutChange, rows_by_reason
-from gvm_stream.wording import PYTHON_CALL
 
 if TYPE_CHECKING:
     import torch

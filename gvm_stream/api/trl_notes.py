@@ -8,11 +8,11 @@ from gvm_stream.api.staging import WRITTEN
 from gvm_stream.config import Config
 from gvm_stream.config.trl_fields import GrpoArguments
 from gvm_stream.config.verifier import used_kinds
-from gvm_stream.data.groups import always_whole_groups
+from gvm_stream.config.wording import Detail
 from gvm_stream.models.files import holder_of, read_settings, text_settings
 from gvm_stream.models.tokens import end_of_turn, end_token_ids, framing_tokens, load_tokenizer
+from gvm_stream.tasks.data.judged_groups import always_whole_groups
 from gvm_stream.verify.reward_function import function_forms
-from gvm_stream.wording import Detail
 
 NOTES = {
     "lag": "Rollouts may be max_lag batches old, and their ratio has a dual clip; max_lag=0 is on-policy.",

@@ -18,25 +18,25 @@ import logging
 
 from gvm_stream.broker import status
 from gvm_stream.broker.context import BrokerContext
-from gvm_stream.broker.dispatcher import Dispatcher
-from gvm_stream.broker.ending import Ending
+from gvm_stream.broker.dispatch.dispatcher import Dispatcher
 from gvm_stream.broker.history.problems import hopeless
 from gvm_stream.broker.history.record import SUPERSEDED
 from gvm_stream.broker.history.suspects import rows_to_check
-from gvm_stream.broker.learner_side import LearnerSide
-from gvm_stream.broker.peers import Peer
-from gvm_stream.broker.producer_side import ProducerSide
-from gvm_stream.broker.roster import Roster
-from gvm_stream.broker.spool import Saved
-from gvm_stream.broker.stalls import Stalls
+from gvm_stream.broker.peers.learner_side import LearnerSide
+from gvm_stream.broker.peers.leases import Peer
+from gvm_stream.broker.peers.producer_side import ProducerSide
+from gvm_stream.broker.peers.roster import Roster
 from gvm_stream.broker.status import WaitClock
+from gvm_stream.broker.stopping.ending import Ending
+from gvm_stream.broker.stopping.stalls import Stalls
+from gvm_stream.broker.storage.spool import Saved
 from gvm_stream.config import Config
-from gvm_stream.data.prompts import PromptSet
-from gvm_stream.data.store import left_out
 from gvm_stream.errors import ConfigError
-from gvm_stream.metrics import Metrics
-from gvm_stream.wire import messages as m
-from gvm_stream.wire.report import RunReport
+from gvm_stream.stream.metrics import Metrics
+from gvm_stream.stream.protocol import messages as m
+from gvm_stream.stream.report.schema import RunReport
+from gvm_stream.tasks.data.prompt_store import left_out
+from gvm_stream.tasks.data.prompts import PromptSet
 
 log = logging.getLogger(__name__)
 

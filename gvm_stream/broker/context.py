@@ -5,12 +5,12 @@ from __future__ import annotations
 import logging
 from collections import deque
 
-from gvm_stream.broker.crash_loops import CrashLoops
-from gvm_stream.broker.dispatcher import Dispatcher
-from gvm_stream.broker.peers import PeerTable
+from gvm_stream.broker.dispatch.dispatcher import Dispatcher
+from gvm_stream.broker.peers.crash_loops import CrashLoops
+from gvm_stream.broker.peers.leases import PeerTable
 from gvm_stream.config import Config
-from gvm_stream.metrics import Metrics
-from gvm_stream.wire import messages as m
+from gvm_stream.stream.metrics import Metrics
+from gvm_stream.stream.protocol import messages as m
 
 log = logging.getLogger(__name__)
 

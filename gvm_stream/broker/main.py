@@ -13,40 +13,46 @@ import msgspec
 import trio
 
 from gvm_stream.broker.broker import Broker
+from gvm_stream.broker.completions.rollout_log import RolloutLog
 from gvm_stream.broker.completions.tracking import CompletionTables
-from gvm_stream.broker.lobby import Lobby
-from gvm_stream.broker.resuming import SPOOL as SPOOL
-from gvm_stream.broker.resuming import check_resume, fixed_changes, read_config, read_fingerprints, require_same_rows
-from gvm_stream.broker.rollout_log import RolloutLog
+from gvm_stream.broker.interpreter_settings import tune
+from gvm_stream.broker.peers.lobby import Lobby
+from gvm_stream.broker.resume.allowed_changes import SPOOL as SPOOL
+from gvm_stream.broker.resume.allowed_changes import (
+    check_resume,
+    fixed_changes,
+    read_config,
+    read_fingerprints,
+    require_same_rows,
+)
 from gvm_stream.broker.service import serve
-from gvm_stream.broker.spool import MemorySpool, Spool
-from gvm_stream.broker.sqlite_spool import SqliteSpool
-from gvm_stream.broker.tuning import tune
+from gvm_stream.broker.storage.spool import MemorySpool, Spool
+from gvm_stream.broker.storage.sqlite_spool import SqliteSpool
+from gvm_stream.common.files import write_atomically
+from gvm_stream.common.forks.client import fork_module
+from gvm_stream.common.processes.event_loop import run_process, set_on_signal
+from gvm_stream.common.processes.logs import PROGRESS_S
+from gvm_stream.common.processes.program import module_command
+from gvm_stream.common.processes.start_failures import report_working
+from gvm_stream.common.processes.system import PARENT
 from gvm_stream.config import Config
 from gvm_stream.config.credentials import require_no_secrets
 from gvm_stream.config.file import Resolved, written
 from gvm_stream.config.origins import Origins
-from gvm_stream.data.progress import relay_progress
-from gvm_stream.data.prompts import PromptSet
-from gvm_stream.data.store import describe, load_prompt_set, samples_heldout, save_prompt_set
 from gvm_stream.dependencies.own_version import own_version
 from gvm_stream.errors import ConfigError, DataError, GvmStreamError, ModelError, StreamError
-from gvm_stream.files import write_atomically
-from gvm_stream.forks.client import fork_module
 from gvm_stream.methods import check_user_classes
-from gvm_stream.metrics import Metrics
-from gvm_stream.metrics.health import Health
-from gvm_stream.metrics.trackers import Log, Tracked, open_trackers
 from gvm_stream.models.files import require_model
-from gvm_stream.processes.attempts import report_working
-from gvm_stream.processes.event_loop import run_process, set_on_signal
-from gvm_stream.processes.logs import PROGRESS_S
-from gvm_stream.processes.program import module_command
-from gvm_stream.processes.system import PARENT
-from gvm_stream.wire.membership import open_run, record_ending
-from gvm_stream.wire.messages import Status
-from gvm_stream.wire.shared_config import shared_config_of
-from gvm_stream.wire.zap import listening
+from gvm_stream.stream.metrics import Metrics
+from gvm_stream.stream.metrics.health import Health
+from gvm_stream.stream.metrics.trackers import Log, Tracked, open_trackers
+from gvm_stream.stream.protocol.authentication import listening
+from gvm_stream.stream.protocol.membership import open_run, record_ending
+from gvm_stream.stream.protocol.messages import Status
+from gvm_stream.stream.protocol.shared_config import shared_config_of
+from gvm_stream.tasks.data.progress import relay_progress
+from gvm_stream.tasks.data.prompt_store import describe, load_prompt_set, samples_heldout, save_prompt_set
+from gvm_stream.tasks.data.prompts import PromptSet
 
 log = logging.getLogger(__name__)
 
@@ -252,7 +258,7 @@ def prepare(config: Config, folder: Path) -> PromptSet:
 def _run_preparation(settings: Path, out: Path) -> None:
     """Prepare the prompts in a separate process, because that needs a tokenizer library, which the allocator does
     not."""
-    module, arguments = "gvm_stream.data.prepare", [str(settings), str(out)]
+    module, arguments = "gvm_stream.tasks.data.prepare", [str(settings), str(out)]
     reading, writing = os.pipe()
     with open(reading, errors="replace") as errors:
         with open(writing, "wb"):

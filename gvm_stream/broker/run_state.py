@@ -30,18 +30,17 @@ from gvm_stream.allocator.types import (
     Scored,
     WorkItem,
 )
-from gvm_stream.broker.comparability import evaluation_settings
 from gvm_stream.broker.costs.meter import MeasuredCosts
-from gvm_stream.broker.decisions import Decided, DecisionRecorder, DecisionReplay
-from gvm_stream.broker.evaluation import EvalRound, Evaluation
-from gvm_stream.broker.evaluation_schedule import (
+from gvm_stream.broker.evaluation.comparability import evaluation_settings
+from gvm_stream.broker.evaluation.first_prior import samples_alike, take_prior
+from gvm_stream.broker.evaluation.heldout_rounds import EvalRound, Evaluation
+from gvm_stream.broker.evaluation.schedule import (
     abandon_evaluations,
     change_measure,
     evaluate_if_due,
     outdates_evaluation,
 )
-from gvm_stream.broker.evaluation_size import EvaluationSize
-from gvm_stream.broker.first_prior import samples_alike, take_prior
+from gvm_stream.broker.evaluation.size import EvaluationSize
 from gvm_stream.broker.history.categories import CategoryShares
 from gvm_stream.broker.history.entropy import ADVICE, MEANING
 from gvm_stream.broker.history.flaky import FlakyPrompts
@@ -53,7 +52,9 @@ from gvm_stream.broker.history.rows import EvalRow
 from gvm_stream.broker.history.set_aside import UnscorableRows
 from gvm_stream.broker.history.stops import LastStops
 from gvm_stream.broker.history.verdict import verdict_so_far
-from gvm_stream.broker.journal import (
+from gvm_stream.broker.stopping.run_length import spent
+from gvm_stream.broker.storage.decisions import Decided, DecisionRecorder, DecisionReplay
+from gvm_stream.broker.storage.journal import (
     REVISION,
     Asked,
     AttemptResult,
@@ -72,15 +73,14 @@ from gvm_stream.broker.journal import (
     Trained,
     WeightsPublished,
 )
-from gvm_stream.broker.run_length import spent
 from gvm_stream.config import Config
 from gvm_stream.config.allocator_settings import allocator_settings
-from gvm_stream.data.mixing import add_training_sets
-from gvm_stream.data.prompts import PromptSet, measured, set_of
 from gvm_stream.errors import StreamError
 from gvm_stream.estimators.advantages import PosteriorBaseline
 from gvm_stream.methods import PromptMethod, load_methods
 from gvm_stream.sample import is_evaluation
+from gvm_stream.tasks.data.mixing import add_training_sets
+from gvm_stream.tasks.data.prompts import PromptSet, measured, set_of
 
 log = logging.getLogger(__name__)
 

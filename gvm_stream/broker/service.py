@@ -9,14 +9,14 @@ from pathlib import Path
 import trio
 
 from gvm_stream.broker.broker import Broker
-from gvm_stream.broker.spool import Spool
-from gvm_stream.broker.writer import Writer
+from gvm_stream.broker.storage.spool import Spool
+from gvm_stream.broker.storage.writer import Writer
 from gvm_stream.errors import WireError
-from gvm_stream.images.store import IMAGES, ImageStore
-from gvm_stream.wire.codec import decode_to_allocator, encode
-from gvm_stream.wire.image_server import ImageServer
-from gvm_stream.wire.messages import ImageRequest
-from gvm_stream.wire.zmq_trio import ZmqSocket
+from gvm_stream.stream.protocol.codec import decode_to_allocator, encode
+from gvm_stream.stream.protocol.image_server import ImageServer
+from gvm_stream.stream.protocol.messages import ImageRequest
+from gvm_stream.stream.protocol.zmq_trio import ZmqSocket
+from gvm_stream.tasks.images.store import IMAGES, ImageStore
 
 BATCH = 128
 """Greatest number of messages handled in a turn. With more, a rollout costs less time, but a learner waits longer for

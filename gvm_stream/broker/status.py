@@ -15,14 +15,14 @@ from gvm_stream.allocator.online import OnlineAllocator
 from gvm_stream.allocator.types import Disposition
 from gvm_stream.broker.history.report import build_report, environment
 from gvm_stream.broker.history.variance import shown_figures
-from gvm_stream.broker.run_length import spent
+from gvm_stream.broker.stopping.run_length import spent
 from gvm_stream.config.credentials import shown
-from gvm_stream.data.store import left_out
-from gvm_stream.metrics import Metrics
-from gvm_stream.metrics.labels import Reason
-from gvm_stream.metrics.table import OUTCOMES, SAME_COST_VARIANCES, VARIANCES, by_acceptance
-from gvm_stream.wire.messages import RelativeVariance, RewardOutage, Status, Wait
-from gvm_stream.wire.report import AllocationReport, RunReport
+from gvm_stream.stream.metrics import Metrics
+from gvm_stream.stream.metrics.labels import Reason
+from gvm_stream.stream.metrics.table import OUTCOMES, SAME_COST_VARIANCES, VARIANCES, by_acceptance
+from gvm_stream.stream.protocol.messages import RelativeVariance, RewardOutage, Status, Wait
+from gvm_stream.stream.report.schema import AllocationReport, RunReport
+from gvm_stream.tasks.data.prompt_store import left_out
 
 if TYPE_CHECKING:
     from gvm_stream.broker.broker import Broker

@@ -7,8 +7,8 @@ import re
 import sys
 from pathlib import Path
 
+from gvm_stream.common.files import write_atomically
 from gvm_stream.errors import ConfigError, plain
-from gvm_stream.files import write_atomically
 
 HERE = Path(__file__).parent
 """Parent of the folders grafana and prometheus, which in a checkout are links to those of ops/."""

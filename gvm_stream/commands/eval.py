@@ -25,40 +25,40 @@ import trio
 from msgspec.structs import replace
 
 from gvm_stream.allocator.statistics.reward_scale import RewardFloor
-from gvm_stream.broker.evaluation import EvalRound
+from gvm_stream.broker.evaluation.heldout_rounds import EvalRound
 from gvm_stream.broker.history.rows import set_row
 from gvm_stream.commands.eval_weights import as_whole_model, with_weights
+from gvm_stream.common.processes.event_loop import run_process
 from gvm_stream.config import Config
 from gvm_stream.config.data import prompt_sources
 from gvm_stream.config.rules import refuse
 from gvm_stream.config.rules.data import chat_template
 from gvm_stream.config.rules.model import float16
-from gvm_stream.data.groups import grouped_parts
-from gvm_stream.data.prompts import Prompt, measured
-from gvm_stream.data.store import left_out, samples_heldout
-from gvm_stream.diagnosis import lost_rewards
-from gvm_stream.display.report.file import load_report, report_file
-from gvm_stream.environments.tools.check import check_tools
-from gvm_stream.environments.tools.functions import data_with_tools
 from gvm_stream.errors import DataError, ModelError, StreamError, plain
-from gvm_stream.heldout_scores import choose_measure
 from gvm_stream.methods.whole_groups import MIN_GROUP
-from gvm_stream.models.content import token_ids
 from gvm_stream.models.files import is_adapter
-from gvm_stream.processes.event_loop import run_process
+from gvm_stream.models.identity import token_ids
 from gvm_stream.producers.engine_thread import Completed, EngineDied, Event, run_engine
 from gvm_stream.producers.engines.base import Completion, Engine, Request
 from gvm_stream.producers.engines.stopping import with_stop_strings
 from gvm_stream.producers.engines.vllm import environment
 from gvm_stream.producers.main import prepare_engine
 from gvm_stream.producers.tools import run_episodes
+from gvm_stream.runner.display.report.file import load_report, report_file
 from gvm_stream.sample import SampleKind
+from gvm_stream.stream.protocol.image_client import with_local_images
+from gvm_stream.stream.report.diagnosis import lost_rewards
+from gvm_stream.stream.report.heldout_scores import choose_measure
+from gvm_stream.tasks.data.judged_groups import grouped_parts
+from gvm_stream.tasks.data.prompt_store import left_out, samples_heldout
+from gvm_stream.tasks.data.prompts import Prompt, measured
+from gvm_stream.tasks.environments.tools.check import check_tools
+from gvm_stream.tasks.environments.tools.functions import data_with_tools
 from gvm_stream.verify.outages import scoring
 from gvm_stream.verify.outages.watch import OutageWatch
 from gvm_stream.verify.reward.history import GUESSED, warns_of_guess
 from gvm_stream.verify.stats import PoolStats
 from gvm_stream.verify.verdict import Verdict, VerdictScored, VerdictUnscorable, VerifyItem
-from gvm_stream.wire.images import with_local_images
 
 NOT_ENDED = VerdictUnscorable("the rollout did not end", "environment")
 BLANK = VerifyItem(answer="", response="")
@@ -84,9 +84,9 @@ def _evaluate(
 ) -> str:
     """`config` names the model to evaluate, and `run` is the configuration as it was given, by the run in `folder`
     if there is one."""
-    from gvm_stream.data.context_window import end_token_ids, require_room
-    from gvm_stream.data.prepare import load_tokenizer, prepare_prompts
-    from gvm_stream.data.tasks import prepare_tasks
+    from gvm_stream.tasks.data.context_window import end_token_ids, require_room
+    from gvm_stream.tasks.data.environment_tasks import prepare_tasks
+    from gvm_stream.tasks.data.prepare import load_tokenizer, prepare_prompts
 
     tokenizer = load_tokenizer(config.model.source, chat_template=config.data.chat_template)
     require_room(config if str(checkpoint) == config.model.path else run)  # not by a temporary name

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from gvm_stream.broker.resuming import fixed_changes, read_config
+from gvm_stream.broker.resume.allowed_changes import fixed_changes, read_config
 from gvm_stream.config import Config
 from gvm_stream.config.data import prompt_sources
-from gvm_stream.data.chat_template import PromptEncoder
-from gvm_stream.data.prepare import prepare_prompts
-from gvm_stream.data.prompts import PromptSet
-from gvm_stream.data.rows.source import SourceRows
-from gvm_stream.data.store import describe_bad_rows, load_prompt_set
-from gvm_stream.environments.tools.functions import data_with_tools
 from gvm_stream.errors import DataError
-from gvm_stream.images.store import IMAGES, ImageStore
-from gvm_stream.models.content import token_ids
+from gvm_stream.models.identity import token_ids
 from gvm_stream.models.tokens import load_tokenizer
+from gvm_stream.tasks.data.chat_template import PromptEncoder
+from gvm_stream.tasks.data.prepare import prepare_prompts
+from gvm_stream.tasks.data.prompt_store import describe_bad_rows, load_prompt_set
+from gvm_stream.tasks.data.prompts import PromptSet
+from gvm_stream.tasks.data.rows.source import SourceRows
+from gvm_stream.tasks.environments.tools.functions import data_with_tools
+from gvm_stream.tasks.images.store import IMAGES, ImageStore
 
 
 def stored_prompts(run: Path, config: Config, model: str) -> PromptSet | None:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
+from gvm_stream.config.wording import COMMAND_LINE
 from gvm_stream.models.dtypes import DTYPES
 from gvm_stream.runner.export import export, learner_folder
-from gvm_stream.wording import COMMAND_LINE
 
 
 def add_command(parser: argparse.ArgumentParser) -> None:

@@ -39,7 +39,7 @@ def add_commands(parser: argparse.ArgumentParser) -> None:
 
 
 def _create(options: argparse.Namespace, overrides: list[str]) -> int:
-    from gvm_stream.wire.keys import PUBLIC, create_keys
+    from gvm_stream.stream.protocol.keys import PUBLIC, create_keys
 
     folder: Path = options.folder
     create_keys(folder)
@@ -55,7 +55,7 @@ def _create(options: argparse.Namespace, overrides: list[str]) -> int:
 
 
 def _add(options: argparse.Namespace, overrides: list[str]) -> int:
-    from gvm_stream.wire.keys import PUBLIC, add_key, secret_path
+    from gvm_stream.stream.protocol.keys import PUBLIC, add_key, secret_path
 
     folder: Path = options.folder
     add_key(folder, options.role, options.name)
@@ -69,7 +69,7 @@ def _add(options: argparse.Namespace, overrides: list[str]) -> int:
 
 
 def _revoke(options: argparse.Namespace, overrides: list[str]) -> int:
-    from gvm_stream.wire.keys import revoke_key
+    from gvm_stream.stream.protocol.keys import revoke_key
 
     gone = revoke_key(options.folder, options.name)
     _print(
@@ -80,7 +80,7 @@ def _revoke(options: argparse.Namespace, overrides: list[str]) -> int:
 
 
 def _list(options: argparse.Namespace, overrides: list[str]) -> int:
-    from gvm_stream.wire.keys import fingerprint, load_entries, secret_path
+    from gvm_stream.stream.protocol.keys import fingerprint, load_entries, secret_path
 
     members = [
         {
@@ -102,7 +102,7 @@ def _list(options: argparse.Namespace, overrides: list[str]) -> int:
 
 
 def _copy_advice(folder: Path) -> str:
-    from gvm_stream.wire.keys import PUBLIC
+    from gvm_stream.stream.protocol.keys import PUBLIC
 
     return (
         f"A running allocator reads {folder / PUBLIC} again by itself. If the learner is on another host and serves\n"

@@ -10,13 +10,13 @@ from msgspec.structs import replace
 
 from gvm_stream.allocator.selection.states import STATES
 from gvm_stream.broker.history.suspects import suspects
-from gvm_stream.broker.recovery import initial_state, recover
-from gvm_stream.broker.resuming import SPOOL, read_config
+from gvm_stream.broker.resume.allowed_changes import SPOOL, read_config
+from gvm_stream.broker.resume.recovery import initial_state, recover
 from gvm_stream.broker.run_state import RunState
-from gvm_stream.broker.sqlite_spool import read_copy
-from gvm_stream.data.prompts import PromptSet
-from gvm_stream.data.store import load_prompt_set
+from gvm_stream.broker.storage.sqlite_spool import read_copy
 from gvm_stream.errors import DataError
+from gvm_stream.tasks.data.prompt_store import load_prompt_set
+from gvm_stream.tasks.data.prompts import PromptSet
 
 
 class PromptRow(msgspec.Struct, frozen=True, kw_only=True):

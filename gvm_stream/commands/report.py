@@ -8,12 +8,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from gvm_stream.display.report.file import REPORT, RunNotEnded, load_report, report_file
+from gvm_stream.common.files import write_atomically
 from gvm_stream.errors import ConfigError, StreamError, plain
-from gvm_stream.files import write_atomically
+from gvm_stream.runner.display.report.file import REPORT, RunNotEnded, load_report, report_file
 
 if TYPE_CHECKING:
-    from gvm_stream.wire.report import RunReport
+    from gvm_stream.stream.report.schema import RunReport
 
 
 def add_command(parser: argparse.ArgumentParser) -> None:
@@ -27,7 +27,7 @@ def _report(options: argparse.Namespace, overrides: list[str]) -> int:
     if overrides:
         raise ConfigError(f"{overrides[0]} has no meaning here: the run is over")
     report, path = _newest_report(options.run), report_file(options.run)
-    from gvm_stream.display.report.page import render
+    from gvm_stream.runner.display.report.page import render
 
     out: Path = options.out or path.with_name(f"{path.name.removesuffix('.json')}.html")
     name = path.parent.resolve().name if path.name == REPORT else path.stem
@@ -38,10 +38,10 @@ def _report(options: argparse.Namespace, overrides: list[str]) -> int:
 
 def _newest_report(run: Path) -> RunReport:
     """Return the content of report.json, unless the run has none or has trained on since, as after a kill."""
-    from gvm_stream.broker.resuming import SPOOL
-    from gvm_stream.broker.spool_report import spool_report
-    from gvm_stream.broker.sqlite_spool import batches_in
-    from gvm_stream.wire.membership import is_open
+    from gvm_stream.broker.resume.allowed_changes import SPOOL
+    from gvm_stream.broker.storage.spool_report import spool_report
+    from gvm_stream.broker.storage.sqlite_spool import batches_in
+    from gvm_stream.stream.protocol.membership import is_open
 
     folder, report = report_file(run).parent, None
     try:

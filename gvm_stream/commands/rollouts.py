@@ -31,7 +31,7 @@ def _rollouts(options: argparse.Namespace, overrides: list[str]) -> int:
         raise ConfigError(f"--number {options.number}: expected a number above 0")
     import msgspec
 
-    from gvm_stream.broker.rollout_log import read_samples
+    from gvm_stream.broker.completions.rollout_log import read_samples
     from gvm_stream.config.file import load_config
 
     if not (options.run / "config.json").exists():

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import msgspec
 
+from gvm_stream.common.gpu_info import automatic_dtype
 from gvm_stream.config.allocation import AllocationSection as AllocationSection
 from gvm_stream.config.data import DataSection as DataSection
 from gvm_stream.config.data import HeldoutSet as HeldoutSet
@@ -39,7 +40,6 @@ from gvm_stream.config.verifier import OverlongSection as OverlongSection
 from gvm_stream.config.verifier import PatternSection as PatternSection
 from gvm_stream.config.verifier import VerifierKind as VerifierKind
 from gvm_stream.config.verifier import VerifierSection as VerifierSection
-from gvm_stream.gpu_info import automatic_dtype
 
 
 class Config(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -11,7 +11,7 @@ import re
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
-from gvm_stream.credentials import (
+from gvm_stream.common.credentials import (
     has_secret_name,
     hidden,
     is_secret,

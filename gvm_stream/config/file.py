@@ -16,12 +16,14 @@ from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
+from gvm_stream.common.files import decode_text, read_limited, with_own_inputs
 from gvm_stream.config import Config
 from gvm_stream.config.credentials import referenced, require_no_secrets
 from gvm_stream.config.dotted_keys import OF_NEW_RUN, dotted, implied_keys, merged, nested, values_of
 from gvm_stream.config.engine import ENGINE, host_engine
 from gvm_stream.config.error_messages import MAX_UNKNOWN, not_finite, unknown_keys, validation_message
 from gvm_stream.config.limits import MAX_BYTES, TOO_DEEP, check_limits, from_toml
+from gvm_stream.config.migrate import FORMAT, is_of_run, migrated
 from gvm_stream.config.origins import KeyOrigin, Origins, read_origins, write_origins
 from gvm_stream.config.overrides import AnyOverrides, Overrides
 from gvm_stream.config.printing import shortened, toml_value
@@ -30,8 +32,6 @@ from gvm_stream.config.resolve import KEPT, kept_keys, origins_of, resume, with_
 from gvm_stream.config.sizes import check_batch_size, check_sizes
 from gvm_stream.config.verifier import with_function_files
 from gvm_stream.errors import ConfigError
-from gvm_stream.files import decode_text, read_limited, with_own_inputs
-from gvm_stream.migrate.config import FORMAT, is_of_run, migrated
 from gvm_stream.models.dtypes import runs_in_float16
 from gvm_stream.models.tokens import read_template
 

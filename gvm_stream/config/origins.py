@@ -10,9 +10,9 @@ from typing import Any
 
 import msgspec
 
+from gvm_stream.common.files import read_limited, write_atomically
 from gvm_stream.config.limits import MAX_BYTES
 from gvm_stream.errors import ConfigError
-from gvm_stream.files import read_limited, write_atomically
 
 ORIGINS = "origins.json"
 

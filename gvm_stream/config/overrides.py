@@ -14,8 +14,8 @@ import msgspec
 
 from gvm_stream.config.limits import MAX_BYTES, TOO_DEEP, check_limits, from_toml
 from gvm_stream.config.printing import shortened
+from gvm_stream.config.wording import COMMAND_LINE, PYTHON_DICT, Wording
 from gvm_stream.errors import ConfigError
-from gvm_stream.wording import COMMAND_LINE, PYTHON_DICT, Wording
 
 
 @dataclass(frozen=True)

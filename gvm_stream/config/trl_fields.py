@@ -1,6 +1,6 @@
 """The fields of TRL's `GRPOConfig` and the arguments of its trainer: each is translated, ignored or refused.
 
-Nothing here imports TRL. `tests/api/test_grpo.py` goes through the dataclass of the installed release.
+Nothing here imports TRL. `tests/api/test_trl_config.py` goes through the dataclass of the installed release.
 """
 
 from __future__ import annotations

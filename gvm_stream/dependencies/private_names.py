@@ -1,6 +1,7 @@
 """The private names of other packages that gvm-stream uses, because they have no public counterpart.
 
-Any release may remove one. `tests/test_private_names.py` says which one is gone, and that no other module uses another.
+Any release may remove one. `tests/dependencies/test_private_names.py` says which one is gone, and that no other module
+uses another.
 """
 
 from __future__ import annotations
@@ -54,7 +55,7 @@ IN_PLACE: dict[str, dict[str, tuple[str, ...]]] = {
         ),
     },
     "verify/code/jail/script.py": {"threading:": ("_shutdown",), "atexit:": ("_run_exitfuncs",)},
-    "children/sitecustomize.py": {"torchvision:": ("_meta_registrations",)},
+    "dependencies/children/sitecustomize.py": {"torchvision:": ("_meta_registrations",)},
 }
 """Names that are used where they are, by file and owner: the trainers of other projects can be extended by subclasses
 only, and the two scripts run without gvm-stream on their import path."""

@@ -14,7 +14,7 @@ from pathlib import Path
 from gvm_stream.dependencies.installed import build_of
 
 UNUSED = ("torchvision", "torchaudio", "torchcodec")
-CHILDREN = Path(__file__).parents[1] / "children"
+CHILDREN = Path(__file__).with_name("children")
 """Folder on the import path of child processes. Its sitecustomize.py hides the packages."""
 HIDDEN = "GVM_STREAM_HIDDEN"
 """Variable with their names, unless they are all of `UNUSED`."""

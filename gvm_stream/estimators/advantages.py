@@ -25,13 +25,13 @@ import numpy as np
 from msgspec import Meta
 
 from gvm_stream.allocator.arrays import Floats
+from gvm_stream.common.reward_signal import RewardScale
 from gvm_stream.estimators.base import ADVANTAGES as ADVANTAGES
 from gvm_stream.estimators.base import Advantage as Advantage
 from gvm_stream.estimators.base import ExtraAnswers as ExtraAnswers
 from gvm_stream.estimators.base import Group as Group
 from gvm_stream.estimators.base import Measured as Measured
 from gvm_stream.estimators.base import in_unit_range, same, scales_of
-from gvm_stream.reward_signal import RewardScale
 
 MIN_GRAD_SQ_NORM = 1e-200
 """Lower bound on squared gradient norms. That of a response with probability 1 is 0, up to rounding."""

@@ -12,8 +12,8 @@ import numpy as np
 from gvm_stream.allocator.arrays import Bools, Floats
 from gvm_stream.allocator.coefficients import SAME_REWARD, success_mask
 from gvm_stream.allocator.statistics.reward_scale import RecentRewards
+from gvm_stream.common.reward_signal import GroupRewards, RewardScale
 from gvm_stream.estimators.registry import Registry
-from gvm_stream.reward_signal import GroupRewards, RewardScale
 from gvm_stream.sample import SampleGroup
 
 SCALE_GROUPS = 64

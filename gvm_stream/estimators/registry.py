@@ -12,7 +12,7 @@ from typing import Any, Generic, TypeVar
 import msgspec
 
 from gvm_stream import estimators
-from gvm_stream.user_code import import_class, subclass, with_options
+from gvm_stream.common.user_code import import_class, subclass, with_options
 
 T = TypeVar("T", bound=msgspec.Struct)
 C = TypeVar("C", bound=type[msgspec.Struct])

@@ -12,12 +12,13 @@ from contextvars import ContextVar
 from importlib.util import find_spec
 from tempfile import TemporaryDirectory
 
-from gvm_stream.forks.import_path import python_path, start_up_hook
-from gvm_stream.forks.request import SOCKET, VARIABLE, off, why_off
-from gvm_stream.processes.program import module_command
+from gvm_stream.common.forks.import_path import python_path, start_up_hook
+from gvm_stream.common.forks.request import SOCKET, VARIABLE, off, why_off
+from gvm_stream.common.processes.program import module_command
 
 MODULES = (
-    *("gvm_stream.cli", "gvm_stream.runner.launch", "gvm_stream.runner.preflight", "gvm_stream.data.prepare"),
+    *("gvm_stream.commands.cli", "gvm_stream.runner.launch", "gvm_stream.runner.preflight"),
+    "gvm_stream.tasks.data.prepare",
     *("gvm_stream.broker.main", "gvm_stream.learner.main", "gvm_stream.producers.main"),
     *("gvm_stream.producers.self_test", "gvm_stream.producers.engines.transformers.engine"),
     "transformers.models.auto.tokenization_auto",
@@ -66,7 +67,7 @@ def _running(variables: Mapping[str, str], modules: Sequence[str]) -> Iterator[s
             listener.listen()
             arguments = [folder, str(listener.fileno()), " " * COMMAND_BYTES, *modules]
             process = subprocess.Popen(
-                [*module_command("gvm_stream.forks.server"), *arguments],
+                [*module_command("gvm_stream.common.forks.server"), *arguments],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,  # an import that fails does so again in a process with a log

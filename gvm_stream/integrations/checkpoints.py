@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from gvm_stream.files import write_atomically
+from gvm_stream.common.files import write_atomically
 
 STATE = "gvm_stream.msgpack"
 

@@ -10,7 +10,7 @@ from numpy.typing import ArrayLike
 
 from gvm_stream.allocator import Settings
 from gvm_stream.allocator.arrays import Bools, Floats
-from gvm_stream.reward_signal import deciding_parts
+from gvm_stream.common.reward_signal import deciding_parts
 
 ROUNDING = 2e-7
 """Relative error of a weighted reward in float32, as trainers keep it. Their 0.7 must reach a threshold of 0.7."""

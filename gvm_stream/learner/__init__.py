@@ -1,0 +1,1 @@
+"""The learner's process: it trains on ready batches, saves checkpoints and publishes weights."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 import argparse
 import sys
 
-from gvm_stream import cli
-from gvm_stream.processes.program import run_program
+from gvm_stream.commands import cli
+from gvm_stream.common.processes.program import run_program
 
 
 def main() -> int:

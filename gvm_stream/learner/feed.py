@@ -17,10 +17,10 @@ from anyio.from_thread import BlockingPortal, start_blocking_portal
 
 from gvm_stream.config import StreamSection
 from gvm_stream.errors import GvmStreamError, RunOver, WaitInterrupted
-from gvm_stream.metrics.health import Health
-from gvm_stream.wire.link import Link, open_link
-from gvm_stream.wire.membership import Membership
-from gvm_stream.wire.messages import (
+from gvm_stream.stream.metrics.health import Health
+from gvm_stream.stream.protocol.link import Link, open_link
+from gvm_stream.stream.protocol.membership import Membership
+from gvm_stream.stream.protocol.messages import (
     Batch,
     BatchRequest,
     Checkpointed,

@@ -13,33 +13,33 @@ import msgspec
 from cachetools.func import ttl_cache
 from transformers import PreTrainedModel
 
+from gvm_stream.common.processes.logs import Throttle, set_version
+from gvm_stream.common.processes.start_failures import report_working
+from gvm_stream.common.processes.system import return_freed_memory
 from gvm_stream.config import UNLIMITED_STEPS, Config, EvalSection
-from gvm_stream.diagnosis import DIVERGED, has_diverged
 from gvm_stream.errors import (
     TrainingError,
     WeightsError,
 )
-from gvm_stream.learner.best import BestModel
-from gvm_stream.learner.checkpoint import (
+from gvm_stream.learner.checkpoints.best_model import BestModel
+from gvm_stream.learner.checkpoints.save_and_load import (
     Checkpoint,
     read_trainer_state,
 )
-from gvm_stream.learner.checkpointing import Checkpointing
-from gvm_stream.learner.distributed import SharedFeed
+from gvm_stream.learner.checkpoints.schedule import Checkpointing
+from gvm_stream.learner.distributed.ranks import Ranks
+from gvm_stream.learner.distributed.sharding import SharedFeed
 from gvm_stream.learner.model import load_and_shard
 from gvm_stream.learner.monitoring import export_batch, export_pace
-from gvm_stream.learner.publisher import Publisher
-from gvm_stream.learner.ranks import Ranks
-from gvm_stream.learner.served_folder import ServedFolder
+from gvm_stream.learner.publishing.publisher import Publisher
+from gvm_stream.learner.publishing.served_folder import ServedFolder
 from gvm_stream.learner.trainer import StepResult, Trainer
-from gvm_stream.metrics import Metrics
-from gvm_stream.metrics.pace import Pace
-from gvm_stream.metrics.trackers import Log
-from gvm_stream.processes.attempts import report_working
-from gvm_stream.processes.logs import Throttle, set_version
-from gvm_stream.processes.system import return_freed_memory
-from gvm_stream.weights.publish import delete_old_versions, published_versions
-from gvm_stream.wire.messages import Batch, Goodbye, StepDone, StepStats, TrainGroup
+from gvm_stream.stream.metrics import Metrics
+from gvm_stream.stream.metrics.pace import Pace
+from gvm_stream.stream.metrics.trackers import Log
+from gvm_stream.stream.protocol.messages import Batch, Goodbye, StepDone, StepStats, TrainGroup
+from gvm_stream.stream.report.diagnosis import DIVERGED, has_diverged
+from gvm_stream.stream.weights.publish import delete_old_versions, published_versions
 
 log = logging.getLogger(__name__)
 

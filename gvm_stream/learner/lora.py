@@ -33,7 +33,7 @@ from gvm_stream.models.adapters import (
 )
 from gvm_stream.models.files import split_revision
 from gvm_stream.models.lora_targets import lora_targets
-from gvm_stream.weights.adapter_file import CONFIG
+from gvm_stream.stream.weights.adapter_file import CONFIG
 
 
 def add_adapter(model: PreTrainedModel, learner: LearnerSection, checkpoint: Path | str | None) -> None:

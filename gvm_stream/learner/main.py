@@ -16,6 +16,8 @@ import torch
 from transformers import PreTrainedModel
 from transformers.utils.logging import disable_progress_bar
 
+from gvm_stream.common.processes.start_failures import failure_of
+from gvm_stream.common.processes.system import keep_freed_memory
 from gvm_stream.config import Config
 from gvm_stream.errors import (
     INTERRUPTED,
@@ -28,31 +30,29 @@ from gvm_stream.errors import (
     WaitInterrupted,
     WeightsError,
 )
-from gvm_stream.learner.checkpoint import (
+from gvm_stream.learner.checkpoints.retention import MIN_KEPT, Retention, retention_notice
+from gvm_stream.learner.checkpoints.save_and_load import (
     Checkpoint,
     complete_checkpoints,
     naming_damage,
     set_aside,
 )
-from gvm_stream.learner.distributed import SharedFeed
-from gvm_stream.learner.fast_paths import FastPathCheck, check_fast_paths
+from gvm_stream.learner.distributed.ranks import Ranks, join_ranks
+from gvm_stream.learner.distributed.sharding import SharedFeed
+from gvm_stream.learner.fast_paths.fallback import FastPathCheck, check_fast_paths
 from gvm_stream.learner.feed import Feed
 from gvm_stream.learner.loop import Learner
 from gvm_stream.learner.model import load_and_shard
-from gvm_stream.learner.ranks import Ranks, join_ranks
-from gvm_stream.learner.retention import MIN_KEPT, Retention, retention_notice
-from gvm_stream.learner.served_folder import ServedFolder
+from gvm_stream.learner.publishing.served_folder import ServedFolder
 from gvm_stream.methods import load_methods
-from gvm_stream.metrics import Metrics
-from gvm_stream.metrics.gpu import watch_gpu
-from gvm_stream.metrics.health import Health
-from gvm_stream.metrics.trackers import Tracked, open_trackers
-from gvm_stream.processes.attempts import failure_of
-from gvm_stream.processes.system import keep_freed_memory
-from gvm_stream.wire.images import fetching_images, stop_fetching
-from gvm_stream.wire.membership import Membership
-from gvm_stream.wire.messages import Goodbye
-from gvm_stream.wire.shared_config import shared_config_of
+from gvm_stream.stream.metrics import Metrics
+from gvm_stream.stream.metrics.gpu import watch_gpu
+from gvm_stream.stream.metrics.health import Health
+from gvm_stream.stream.metrics.trackers import Tracked, open_trackers
+from gvm_stream.stream.protocol.image_client import fetching_images, stop_fetching
+from gvm_stream.stream.protocol.membership import Membership
+from gvm_stream.stream.protocol.messages import Goodbye
+from gvm_stream.stream.protocol.shared_config import shared_config_of
 
 log = logging.getLogger(__name__)
 

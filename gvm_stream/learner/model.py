@@ -15,20 +15,20 @@ from transformers.modeling_layers import GradientCheckpointingLayer
 
 from gvm_stream.config import Config
 from gvm_stream.errors import ConfigError, ModelError
-from gvm_stream.learner.distributed import shard
+from gvm_stream.learner.distributed.ranks import Ranks
+from gvm_stream.learner.distributed.sharding import shard
 from gvm_stream.learner.lora import add_adapter
-from gvm_stream.learner.ranks import Ranks
 from gvm_stream.models.adapters import merge_adapter
 from gvm_stream.models.files import base_of, is_adapter
-from gvm_stream.models.head import head_problem
 from gvm_stream.models.kernels import compile_layers, set_attention
+from gvm_stream.models.lm_head import head_problem
 from gvm_stream.models.loading import decoder_layers, first_line, load_base, text_model
+from gvm_stream.models.prefix_sharing import keep_attention_fused
 from gvm_stream.models.quantization import stored_quantization
 from gvm_stream.models.quantized_layers import is_quantized
-from gvm_stream.models.sharing import keep_attention_fused
 from gvm_stream.models.vision.encoder import encoder_modules
 from gvm_stream.models.vision.hooks import hook_images
-from gvm_stream.wire.images import run_images
+from gvm_stream.stream.protocol.image_client import run_images
 
 
 def load_model(path: str, dtype: str, device: str, *, quantization: str = "") -> PreTrainedModel:

@@ -7,9 +7,9 @@ from collections import Counter
 
 from gvm_stream.allocator.types import Disposition
 from gvm_stream.learner.trainer import StepResult
-from gvm_stream.metrics import Metrics
-from gvm_stream.metrics.pace import Pace
-from gvm_stream.wire.messages import Batch
+from gvm_stream.stream.metrics import Metrics
+from gvm_stream.stream.metrics.pace import Pace
+from gvm_stream.stream.protocol.messages import Batch
 
 
 def export_pace(metrics: Metrics, pace: Pace) -> None:

@@ -5,14 +5,14 @@ from __future__ import annotations
 from contextlib import suppress
 from functools import partial
 
+from gvm_stream.common.processes.event_loop import run_process
 from gvm_stream.config import Config
 from gvm_stream.errors import ConfigError, GvmStreamError
 from gvm_stream.models.files import require_model
-from gvm_stream.processes.event_loop import run_process
-from gvm_stream.wire.link import open_link
-from gvm_stream.wire.membership import Membership
-from gvm_stream.wire.messages import Goodbye
-from gvm_stream.wire.shared_config import shared_config_of
+from gvm_stream.stream.protocol.link import open_link
+from gvm_stream.stream.protocol.membership import Membership
+from gvm_stream.stream.protocol.messages import Goodbye
+from gvm_stream.stream.protocol.shared_config import shared_config_of
 
 
 def require_learners_model(config: Config, membership: Membership) -> None:

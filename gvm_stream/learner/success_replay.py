@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from gvm_stream.learner.forward_backward import Part
+from gvm_stream.learner.step.forward_backward import Part
 from gvm_stream.sample import Sample, SampleGroup
 
 log = logging.getLogger(__name__)

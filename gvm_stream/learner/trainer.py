@@ -19,33 +19,33 @@ from transformers import PreTrainedModel
 from gvm_stream.allocator.types import Disposition
 from gvm_stream.config import Config
 from gvm_stream.estimators.advantages import PosteriorBaseline
-from gvm_stream.learner import random_states
-from gvm_stream.learner.batch_plan import BatchPlan, copies, has_advantage, plan_batch
-from gvm_stream.learner.forward_backward import ForwardBackward, PackedStep
-from gvm_stream.learner.gradient_noise import GradientNoise
+from gvm_stream.learner.checkpoints import random_states
+from gvm_stream.learner.distributed.ranks import Ranks
+from gvm_stream.learner.learning_rate.lr_schedule import LearningRates
+from gvm_stream.learner.learning_rate.rate_control import RateControl
 from gvm_stream.learner.loss import TrainingObjective
-from gvm_stream.learner.loss_scale import LossScale, largest_coefficient
-from gvm_stream.learner.measured_variance import VarianceMeasurement
-from gvm_stream.learner.mini_batches import affordable_steps, deal, deal_rollouts, parts_of, parts_to_measure
-from gvm_stream.learner.mismatch import MismatchLimit, on_policy_limit
 from gvm_stream.learner.optimizers.choice import make_average, make_filter, make_optimizers
-from gvm_stream.learner.optimizers.clipping import GradientClipping, gradient_norm
 from gvm_stream.learner.optimizers.filter import GradientFilter
-from gvm_stream.learner.optimizers.lr_schedule import LearningRates
-from gvm_stream.learner.out_of_memory import MemoryGuard
-from gvm_stream.learner.ranks import Ranks
-from gvm_stream.learner.rate_control import RateControl
-from gvm_stream.learner.step_metrics import Skip, StepMetrics, named
+from gvm_stream.learner.optimizers.gradient_clipping import GradientClipping, gradient_norm
+from gvm_stream.learner.precision.loss_scale import LossScale, largest_coefficient
+from gvm_stream.learner.step.batch_plan import BatchPlan, copies, has_advantage, plan_batch
+from gvm_stream.learner.step.forward_backward import ForwardBackward, PackedStep
+from gvm_stream.learner.step.logprob_mismatch import MismatchLimit, on_policy_limit
+from gvm_stream.learner.step.mini_batches import affordable_steps, deal, deal_rollouts, parts_of, parts_to_measure
+from gvm_stream.learner.step.out_of_memory import MemoryGuard
+from gvm_stream.learner.step.step_metrics import Skip, StepMetrics, named
 from gvm_stream.learner.success_replay import SuccessReplay
+from gvm_stream.learner.variance.gradient_noise import GradientNoise
+from gvm_stream.learner.variance.measured_variance import VarianceMeasurement
 from gvm_stream.methods import LearnerMethod, load_methods
-from gvm_stream.metrics.labels import SkipCause
 from gvm_stream.models.dtypes import overflow_advice
 from gvm_stream.models.loading import compute_device
 from gvm_stream.models.packing import computed_tokens, shared_tokens
 from gvm_stream.models.precision import fast_products
 from gvm_stream.sample import Sample, SampleGroup
-from gvm_stream.wire.messages import NoiseStats, StepStats, TrainGroup
-from gvm_stream.wire.samples import decode_group
+from gvm_stream.stream.metrics.labels import SkipCause
+from gvm_stream.stream.protocol.messages import NoiseStats, StepStats, TrainGroup
+from gvm_stream.stream.protocol.samples import decode_group
 
 log = logging.getLogger(__name__)
 

@@ -8,6 +8,7 @@ from difflib import get_close_matches
 from inspect import isfunction, signature
 from typing import Any, Literal, TypeVar
 
+from gvm_stream.common.user_code import import_class
 from gvm_stream.config import Config
 from gvm_stream.config.rollout_cost import max_cost, max_sampling_cost
 from gvm_stream.config.rules import refuse, table
@@ -34,7 +35,6 @@ from gvm_stream.methods.measured_advantage import MeasuredAdvantageMethod
 from gvm_stream.methods.router_shift import RouterShiftMethod
 from gvm_stream.methods.solution_prefix import SolutionPrefixMethod
 from gvm_stream.models.dtypes import runs_in_float16
-from gvm_stream.user_code import import_class
 
 __all__ = [
     "ExtraRequest",

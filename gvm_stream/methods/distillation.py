@@ -15,15 +15,15 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from gvm_stream.allocator.arrays import Floats
+from gvm_stream.common.credentials import hidden
+from gvm_stream.common.http_replies import ENCODINGS, UnreadableReply, read_body, scores_limit
 from gvm_stream.config import Config
-from gvm_stream.credentials import hidden
 from gvm_stream.dependencies.installed import install_advice
 from gvm_stream.errors import ConfigError, ModelError
 from gvm_stream.estimators.losses import TeacherLogprobs, reverse_kl
-from gvm_stream.http_replies import ENCODINGS, UnreadableReply, read_body, scores_limit
 from gvm_stream.methods.base import Forward, LearnerContext, LearnerMethod, OptimizerStep
-from gvm_stream.models.content import token_ids
 from gvm_stream.models.files import small_files
+from gvm_stream.models.identity import token_ids
 from gvm_stream.models.tokens import load_tokenizer
 from gvm_stream.sample import Sample, SampleKey
 
@@ -116,7 +116,7 @@ def _check_images(config: Config) -> None:
     """Raise ModelError unless the teacher's processor makes the tokens and pixels that the model's does."""
     import numpy as np
 
-    from gvm_stream.images.ids import PROBE
+    from gvm_stream.models.vision.image_ids import PROBE
     from gvm_stream.models.vision.processor import PromptImages
 
     with suppress(ConfigError):  # it sees no images
@@ -151,7 +151,7 @@ class LocalTeacher:
         import torch
 
         from gvm_stream.models.forward import response_states
-        from gvm_stream.models.head import head_of
+        from gvm_stream.models.lm_head import head_of
         from gvm_stream.models.logprobs import likeliest_tokens, token_logprobs
 
         known = replace(batch, token_ids=batch.token_ids.where(batch.token_ids < self._shared, 0))

@@ -35,7 +35,7 @@ class MeasuredAdvantageMethod(LearnerMethod):
     @contextmanager
     def around_forward(self, forward: Forward) -> Iterator[None]:
         from gvm_stream.models.forward import response_grad_sq_norms
-        from gvm_stream.models.head import head_of
+        from gvm_stream.models.lm_head import head_of
         from gvm_stream.models.logprobs import token_grad_sq_norms
 
         yield

@@ -24,7 +24,7 @@ from gvm_stream.errors import ConfigError, ModelError
 from gvm_stream.models.files import split_revision
 from gvm_stream.models.loading import has_text_class, text_model
 from gvm_stream.models.quantized_layers import dequantize
-from gvm_stream.models.rounding import KeptUpdate, rounded
+from gvm_stream.models.stochastic_rounding import KeptUpdate, rounded
 
 NAME = "default"
 """Name of the adapter in the model."""

@@ -14,13 +14,13 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
+from gvm_stream.common.files import with_own_inputs
 from gvm_stream.errors import ConfigError, ModelError
-from gvm_stream.files import with_own_inputs
 
 ADAPTER = "adapter_config.json"
 """File by which an adapter is recognised."""
 RECORD = "gvm_stream.json"
-"""File that says how a model was trained (`learner/model_card.py`)."""
+"""File that says how a model was trained (`learner/checkpoints/model_card.py`)."""
 SMALL = ["*.json", "*.jinja", "*.txt", "*.model", "*.tiktoken", "tokenizer*", "*.py", "*.md", "LICEN*", "NOTICE*"]
 """Files of a hub model that are downloaded without its weights."""
 

@@ -11,11 +11,11 @@ from torch import Tensor
 from transformers import PreTrainedModel, masking_utils
 
 from gvm_stream.models.grad_norm import lm_head_grad_sq_norms
-from gvm_stream.models.head import head_of
+from gvm_stream.models.lm_head import head_of
 from gvm_stream.models.logprobs import token_logprobs
 from gvm_stream.models.packing import MicroBatch
 from gvm_stream.models.prefix_tree import Int64
-from gvm_stream.models.truncation import normalised
+from gvm_stream.models.truncated_sampling import normalised
 from gvm_stream.models.vision.hooks import vision_of
 from gvm_stream.models.vision.layout import as_nodes, as_rows
 

@@ -19,8 +19,8 @@ from typing import Literal
 import torch
 from torch import Tensor
 
-from gvm_stream.models.head import capped
-from gvm_stream.models.truncation import restricted
+from gvm_stream.models.lm_head import capped
+from gvm_stream.models.truncated_sampling import restricted
 
 TILE = 1 << 24
 """Maximum number of logits at a time: 64 MiB of float32, and as much again while they become probabilities."""

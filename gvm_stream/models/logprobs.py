@@ -21,7 +21,7 @@ from torch.utils.checkpoint import checkpoint
 
 from gvm_stream.models import plain_logits, switches
 from gvm_stream.models.plain_logits import Scaling, SlopeTerms
-from gvm_stream.models.truncation import restricted
+from gvm_stream.models.truncated_sampling import restricted
 
 CHUNK = 1 << 28
 """Maximum number of float32 logits at a time, which is 1 GiB, or twice as many in 16 bits. Every chunk reads the weight
@@ -43,7 +43,7 @@ def token_logprobs(
     weight.T / temperature), in nats.
 
     `hidden` [N, d] are the states that predict `tokens`, int64 [N], or [N, K] for several tokens at each place.
-    `weight` [V, d] is the weight of the lm_head, and `softcap` its cap on the logits (`models.head.Head`).
+    `weight` [V, d] is the weight of the lm_head, and `softcap` its cap on the logits (`models.lm_head.Head`).
     Products are computed in the type of autocast if it is on, and otherwise in that of `hidden`; everything after them
     is in float32. Both results can be differentiated once. `chunk` is a number of tokens, by default that of `CHUNK`.
     """

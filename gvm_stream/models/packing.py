@@ -12,7 +12,7 @@ from torch import Tensor
 
 from gvm_stream.models.prefix_tree import PrefixTree
 from gvm_stream.models.tree_attention import TreeAttention
-from gvm_stream.models.truncation import kept_ids
+from gvm_stream.models.truncated_sampling import kept_ids
 from gvm_stream.sample import Sample
 
 PASS = 128

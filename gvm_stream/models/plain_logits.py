@@ -10,7 +10,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from gvm_stream.models.head import capped
+from gvm_stream.models.lm_head import capped
 
 CPU_TILE, GPU_TILE = 1 << 20, 1 << 24
 """Number of logits that have copies in float32 at a time. Those of a CPU stay in its cache."""

@@ -16,7 +16,7 @@ from transformers import PreTrainedModel
 from gvm_stream.dependencies.private_names import dispatch_mode, has_native_bfloat16
 from gvm_stream.models import switches
 from gvm_stream.models.dtypes import has_16_bits
-from gvm_stream.models.rounding import DROPPED_BITS
+from gvm_stream.models.stochastic_rounding import DROPPED_BITS
 
 _PRODUCTS = {getattr(torch.ops.aten, name).default for name in ("mm", "addmm", "bmm", "baddbmm")}
 _BLOCK = 1 << 22

@@ -1,4 +1,5 @@
-"""The fast paths that have no key. `learner/fast_paths.py` turns one off for its process if it fails on the device."""
+"""The fast paths that have no key. `learner/fast_paths/fallback.py` turns one off for its process if it fails on the
+device."""
 
 CHUNKED_LOGPROBS = "the chunked log-probs"
 FUSED_LOGITS = "the fused kernels of the lm_head"

@@ -6,9 +6,9 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from gvm_stream.common.files import decode_text
 from gvm_stream.dependencies.unmatched import hide_unmatched
 from gvm_stream.errors import ConfigError, ModelError
-from gvm_stream.files import decode_text
 from gvm_stream.models.files import holder_of, hub_cache_problem, read_settings, small_files, split_revision
 
 if TYPE_CHECKING:

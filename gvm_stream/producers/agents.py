@@ -9,19 +9,19 @@ from msgspec.structs import replace
 
 from gvm_stream.config import Config
 from gvm_stream.config.verifier import used_kinds
-from gvm_stream.data.limits import max_prompt_characters
-from gvm_stream.environments import messages as m
-from gvm_stream.environments.agents.history import ChatHistory
-from gvm_stream.environments.agents.request import InvalidRequest, read_request
-from gvm_stream.environments.agents.response import response_body
-from gvm_stream.environments.notices import kind_of
-from gvm_stream.environments.tools.check import template_problem
-from gvm_stream.environments.tools.syntax import ToolSyntax
 from gvm_stream.producers.engine_thread import EngineThread
 from gvm_stream.producers.engines.base import Completion
-from gvm_stream.producers.environment import EpisodeWorkers
-from gvm_stream.producers.episode import Episode
+from gvm_stream.producers.environment_worker import EpisodeWorkers
+from gvm_stream.producers.episode_state import Episode
 from gvm_stream.producers.episodes import NO_REWARD, Episodes
+from gvm_stream.tasks.data.limits import max_prompt_characters
+from gvm_stream.tasks.environments import messages as m
+from gvm_stream.tasks.environments.agents.history import ChatHistory
+from gvm_stream.tasks.environments.agents.request import InvalidRequest, read_request
+from gvm_stream.tasks.environments.agents.response import response_body
+from gvm_stream.tasks.environments.notices import kind_of
+from gvm_stream.tasks.environments.tools.call_parsing import ToolSyntax
+from gvm_stream.tasks.environments.tools.check import template_problem
 from gvm_stream.verify.outages.watch import OutageWatch
 
 

@@ -9,8 +9,8 @@ from collections.abc import Sequence
 import trio
 
 from gvm_stream.config.stream import REPORT_BYTES
-from gvm_stream.wire import messages as m
-from gvm_stream.wire.link import Link
+from gvm_stream.stream.protocol import messages as m
+from gvm_stream.stream.protocol.link import Link
 
 HOLD_S = 0.01
 """Time in seconds for which a rollout waits for others to share its message. Verdicts arrive one by one, and every

@@ -24,7 +24,7 @@ from gvm_stream.errors import WeightsError
 from gvm_stream.producers.engine_time import EngineTimer
 from gvm_stream.producers.engines.base import Completion, Engine, EngineLoad, Request
 from gvm_stream.producers.hand_over import HandOver
-from gvm_stream.wire.messages import Canary, EngineTime
+from gvm_stream.stream.protocol.messages import Canary, EngineTime
 
 log = logging.getLogger(__name__)
 

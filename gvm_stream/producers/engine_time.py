@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from gvm_stream.wire.messages import EngineTime
+from gvm_stream.stream.protocol.messages import EngineTime
 
 MEMORY_S = 120.0
 """Working time after which the weight of a step in the fit has decayed to 1/e."""

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 import trio
 
-from gvm_stream.wire.messages import EpisodeTime
+from gvm_stream.stream.protocol.messages import EpisodeTime
 
 
 class EpisodeTimer:

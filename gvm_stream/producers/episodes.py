@@ -18,24 +18,24 @@ import numpy as np
 import trio
 
 from gvm_stream.config import Config
-from gvm_stream.environments import messages as m
-from gvm_stream.environments.agents.request import TurnLimits, without_effect
-from gvm_stream.environments.notices import Notices, kind_of
 from gvm_stream.producers.engine_thread import Completed, EngineThread
 from gvm_stream.producers.engines.base import Completion, Request
-from gvm_stream.producers.environment import (
+from gvm_stream.producers.environment_worker import (
     ANSWER_S,
     EnvironmentEvent,
     EnvironmentProcess,
     EpisodeWorkers,
     ProcessEnded,
 )
-from gvm_stream.producers.episode import AbortSignal, Episode, EpisodeOver
+from gvm_stream.producers.episode_state import AbortSignal, Episode, EpisodeOver
 from gvm_stream.producers.episode_time import EpisodeTimer
 from gvm_stream.producers.extra_requests import FIRST_ID
-from gvm_stream.producers.holds import Holds
 from gvm_stream.producers.relay import Relay
 from gvm_stream.producers.stop_strings import FIRST_PIECE, StopStrings, first_tokens
+from gvm_stream.producers.verdict_waits import Holds
+from gvm_stream.tasks.environments import messages as m
+from gvm_stream.tasks.environments.agents.request import TurnLimits, without_effect
+from gvm_stream.tasks.environments.notices import Notices, kind_of
 from gvm_stream.verify.outages.watch import OutageWatch
 from gvm_stream.verify.reward.success import with_success
 from gvm_stream.verify.verdict import Cause, Verdict, VerdictScored, VerdictUnscorable

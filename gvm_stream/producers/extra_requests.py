@@ -15,13 +15,13 @@ from msgspec.structs import replace
 from gvm_stream.methods import ExtraRequest, RequestMethod
 from gvm_stream.producers.engine_thread import Completed, EngineThread, Event
 from gvm_stream.producers.engines.base import Completion, Int32, Request
-from gvm_stream.producers.holds import Holds
 from gvm_stream.producers.relay import Relay
+from gvm_stream.producers.verdict_waits import Holds
 from gvm_stream.sample import SampleKind
+from gvm_stream.stream.protocol.messages import Canary
 from gvm_stream.verify.outages.scoring import score
 from gvm_stream.verify.pool import VerifierPool
 from gvm_stream.verify.verdict import Verdict, VerdictScored, VerdictUnscorable
-from gvm_stream.wire.messages import Canary
 
 log = logging.getLogger(__name__)
 

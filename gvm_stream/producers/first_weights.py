@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from gvm_stream.config import Config
 from gvm_stream.models.dtypes import DTYPES
-from gvm_stream.wire.link import Link
-from gvm_stream.wire.messages import Heartbeat, NewWeights, Stop, WeightsInfo, Welcome
+from gvm_stream.stream.protocol.link import Link
+from gvm_stream.stream.protocol.messages import Heartbeat, NewWeights, Stop, WeightsInfo, Welcome
 
 
 async def first_weights(link: Link, leave: trio.Event) -> bool:

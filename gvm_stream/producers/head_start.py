@@ -14,7 +14,7 @@ from gvm_stream.config import Config
 from gvm_stream.producers.engines.base import Engine
 from gvm_stream.producers.engines.requests import QueuedEngine
 from gvm_stream.producers.quantized_base import quantized_base
-from gvm_stream.wire.images import run_images
+from gvm_stream.stream.protocol.image_client import run_images
 
 if TYPE_CHECKING:
     from gvm_stream.models.vision.processor import PromptImages

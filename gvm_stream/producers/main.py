@@ -15,16 +15,15 @@ from typing import Any
 import trio
 from msgspec.structs import replace
 
+from gvm_stream.common.gpu_info import check_driver
+from gvm_stream.common.processes.event_loop import leaf_error, meanwhile, run_process, set_on_signal
+from gvm_stream.common.processes.system import keep_freed_memory
+from gvm_stream.common.user_code import require_variables
 from gvm_stream.config import Config, VerifierSection
 from gvm_stream.errors import INTERRUPTED, RunOver, WaitInterrupted
-from gvm_stream.gpu_info import check_driver
 from gvm_stream.methods import load_methods
-from gvm_stream.metrics import Metrics
-from gvm_stream.metrics.health import Health
 from gvm_stream.models.files import ADAPTER, is_adapter, read_settings
 from gvm_stream.models.tokens import end_token_ids, load_tokenizer, response_decoder
-from gvm_stream.processes.event_loop import leaf_error, meanwhile, run_process, set_on_signal
-from gvm_stream.processes.system import keep_freed_memory
 from gvm_stream.producers.engine_thread import EngineThread, Event, run_engine
 from gvm_stream.producers.engines.base import Engine, own_engine
 from gvm_stream.producers.engines.stopping import with_stop_strings
@@ -35,16 +34,17 @@ from gvm_stream.producers.quantized_base import holding_base, quantized_base
 from gvm_stream.producers.relay import Relay
 from gvm_stream.producers.session import Session
 from gvm_stream.producers.tools import run_episodes
-from gvm_stream.user_code import require_variables
+from gvm_stream.stream.metrics import Metrics
+from gvm_stream.stream.metrics.health import Health
+from gvm_stream.stream.protocol.image_client import fetching_images, run_images, stop_fetching
+from gvm_stream.stream.protocol.link import open_link
+from gvm_stream.stream.protocol.membership import Membership
+from gvm_stream.stream.protocol.messages import Goodbye
+from gvm_stream.stream.protocol.shared_config import shared_config_of
+from gvm_stream.stream.weights.adapter_file import as_file
+from gvm_stream.stream.weights.host_cache import check_root
+from gvm_stream.stream.weights.source import weights_source
 from gvm_stream.verify.pool import VerifierPool
-from gvm_stream.weights.adapter_file import as_file
-from gvm_stream.weights.host_cache import check_root
-from gvm_stream.weights.source import weights_source
-from gvm_stream.wire.images import fetching_images, run_images, stop_fetching
-from gvm_stream.wire.link import open_link
-from gvm_stream.wire.membership import Membership
-from gvm_stream.wire.messages import Goodbye
-from gvm_stream.wire.shared_config import shared_config_of
 
 log = logging.getLogger(__name__)
 
@@ -123,7 +123,7 @@ async def _take_part(
                 log.info("the learner computes in %s", config.model.dtype)
                 make, decode = await trio.to_thread.run_sync(_prepare, config, name)
             if config.producer.device != "cpu":
-                from gvm_stream.metrics.gpu import watch_gpu  # imports torch, so only where it is needed
+                from gvm_stream.stream.metrics.gpu import watch_gpu  # imports torch, so only where it is needed
 
                 watch_gpu(metrics, config.producer.device)
             make, decode = with_stop_strings(config, make, decode)
@@ -224,7 +224,7 @@ def _engine_factory(config: Config, end_tokens: tuple[int, ...], name: str, max_
     rank = read_settings(path, ADAPTER).get("r", config.learner.lora_rank) if adapters else 0
     if producer.engine == "vllm":
         from gvm_stream.producers.engines.vllm.engine import VllmEngine, nccl_weights, start_vllm
-        from gvm_stream.weights.causal_lm import expected_shapes
+        from gvm_stream.stream.weights.causal_lm import expected_shapes
 
         def vllm(source: str) -> Engine:
             shapes = expected_shapes(path)
@@ -256,7 +256,7 @@ def _engine_factory(config: Config, end_tokens: tuple[int, ...], name: str, max_
     if producer.engine == "vllm-server":
         from gvm_stream.models.loading import model_config
         from gvm_stream.producers.engines.vllm.server_engine import VllmServerEngine
-        from gvm_stream.weights.causal_lm import expected_shapes
+        from gvm_stream.stream.weights.causal_lm import expected_shapes
 
         def vllm_server() -> Engine:
             return VllmServerEngine(

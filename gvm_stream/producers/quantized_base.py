@@ -21,7 +21,7 @@ from gvm_stream.config import Config
 from gvm_stream.errors import ModelError
 from gvm_stream.models.files import base_of, copy_small_files, small_files
 from gvm_stream.models.quantization import stored_quantization
-from gvm_stream.weights.shared_folder import SharedFolder, opened
+from gvm_stream.stream.weights.shared_folder import SharedFolder, opened
 
 
 @contextmanager
@@ -71,7 +71,7 @@ def quantized_base(config: Config) -> Iterator[str]:
 def _write(config: Config, device: str, folder: Path) -> None:
     import torch
 
-    from gvm_stream.weights.causal_lm import load_whole
+    from gvm_stream.stream.weights.causal_lm import load_whole
 
     model = load_whole(config.model.source, getattr(torch, config.model.dtype), config.model.quantized, device)
     shutil.rmtree(folder, ignore_errors=True)  # of a process that was killed

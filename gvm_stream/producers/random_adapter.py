@@ -16,9 +16,9 @@ from safetensors.torch import load_file, save_file
 from gvm_stream.config import Config
 from gvm_stream.models.loading import model_config
 from gvm_stream.producers.engines.base import Engine
-from gvm_stream.weights.adapter_file import CONFIG, read_header
-from gvm_stream.weights.canary import canary_tokens
-from gvm_stream.weights.files import let_read
+from gvm_stream.stream.weights.adapter_file import CONFIG, read_header
+from gvm_stream.stream.weights.canary import canary_tokens
+from gvm_stream.stream.weights.checksums import let_read
 
 EFFECT = {"float32": 0.1, "float16": 0.4, "bfloat16": 1.0}
 """Mean change of log-probs in nats that the adapter is to make, by `model.dtype`: many times what passes the test."""

@@ -10,7 +10,7 @@ import trio
 
 from gvm_stream.producers.engine_thread import Completed, EngineThread, Event
 from gvm_stream.producers.engines.base import Completion, EngineLoad, Request
-from gvm_stream.wire.messages import Canary, EngineTime
+from gvm_stream.stream.protocol.messages import Canary, EngineTime
 
 
 class Relay(ABC):

@@ -23,13 +23,13 @@ from torch import Tensor
 
 from gvm_stream.config import ProducerSection
 from gvm_stream.errors import ModelError
-from gvm_stream.images.ids import PROBE
 from gvm_stream.models.dtypes import has_16_bits, overflow_advice
 from gvm_stream.models.loading import model_config
+from gvm_stream.models.vision.image_ids import PROBE
 from gvm_stream.models.vision.processor import PromptImages
 from gvm_stream.producers.engines.base import Completion, Engine, Float32, Request
-from gvm_stream.producers.reference import reference_logits
-from gvm_stream.weights.canary import canary_tokens
+from gvm_stream.producers.reference_logits import reference_logits
+from gvm_stream.stream.weights.canary import canary_tokens
 
 TEMPERATURES = (0.5, 1.0, 1.5)
 RESPONSES, TOKENS, PROMPT = 3, 16, 6

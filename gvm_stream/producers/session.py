@@ -17,12 +17,10 @@ import trio
 from msgspec.structs import replace
 
 from gvm_stream.allocator.types import Cancelled, Failed
+from gvm_stream.common.processes.logs import Throttle
 from gvm_stream.config import Config
 from gvm_stream.config.sampling import Sampling
 from gvm_stream.errors import ModelError
-from gvm_stream.metrics import Metrics
-from gvm_stream.metrics.health import PATIENCE_S, Health
-from gvm_stream.processes.logs import Throttle
 from gvm_stream.producers.credits import Credits
 from gvm_stream.producers.delivery import Delivery
 from gvm_stream.producers.engine_thread import (
@@ -37,17 +35,19 @@ from gvm_stream.producers.engine_thread import (
 from gvm_stream.producers.engines.base import Completion, Request
 from gvm_stream.producers.episodes import Episodes
 from gvm_stream.producers.extra_requests import WithExtraRequests
-from gvm_stream.producers.groups import OpenGroups
 from gvm_stream.producers.relay import Relay
 from gvm_stream.producers.verdicts import Decode, Verdicts
 from gvm_stream.producers.weight_updates import WeightUpdates
+from gvm_stream.producers.whole_groups import OpenGroups
 from gvm_stream.sample import SampleKind, is_evaluation
+from gvm_stream.stream.metrics import Metrics
+from gvm_stream.stream.metrics.health import PATIENCE_S, Health
+from gvm_stream.stream.protocol import messages as m
+from gvm_stream.stream.protocol.image_client import with_local_images
+from gvm_stream.stream.protocol.link import Link
+from gvm_stream.stream.weights.source import AnnouncedFile, WeightsSource
 from gvm_stream.verify.pool import VerifierPool
 from gvm_stream.verify.verdict import VerifyItem
-from gvm_stream.weights.source import AnnouncedFile, WeightsSource
-from gvm_stream.wire import messages as m
-from gvm_stream.wire.images import with_local_images
-from gvm_stream.wire.link import Link
 
 log = logging.getLogger(__name__)
 

@@ -12,14 +12,10 @@ import trio
 from msgspec.structs import replace
 
 from gvm_stream.config import Config
-from gvm_stream.environments import messages as m
-from gvm_stream.environments.agents.request import TurnLimits
-from gvm_stream.environments.tools.loop import ChatMessage, tool_loop
-from gvm_stream.environments.tools.syntax import ToolSyntax
 from gvm_stream.producers.agents import AgentEpisodes
 from gvm_stream.producers.engine_thread import EngineThread, Event
 from gvm_stream.producers.engines.base import Completion
-from gvm_stream.producers.environment import (
+from gvm_stream.producers.environment_worker import (
     ANSWER_S,
     EnvironmentEvent,
     EnvironmentProcess,
@@ -27,9 +23,13 @@ from gvm_stream.producers.environment import (
     ProcessEnded,
     run_processes,
 )
-from gvm_stream.producers.episode import AbortSignal, Episode, EpisodeOver
+from gvm_stream.producers.episode_state import AbortSignal, Episode, EpisodeOver
 from gvm_stream.producers.episodes import Episodes
 from gvm_stream.producers.transcript import Transcript
+from gvm_stream.tasks.environments import messages as m
+from gvm_stream.tasks.environments.agents.request import TurnLimits
+from gvm_stream.tasks.environments.tools.call_parsing import ToolSyntax
+from gvm_stream.tasks.environments.tools.loop import ChatMessage, tool_loop
 from gvm_stream.verify.outages.watch import OutageWatch
 from gvm_stream.verify.verdict import Verdict, VerdictScored, VerdictUnscorable
 

@@ -8,7 +8,7 @@ import numpy as np
 
 from gvm_stream.producers.engines.base import Completion, Float32, Int32
 from gvm_stream.sample import KeptTokens
-from gvm_stream.wire.payload import CONTEXT, OBSERVED, Span, sampled_spans
+from gvm_stream.stream.protocol.payload import CONTEXT, OBSERVED, Span, sampled_spans
 
 
 class Transcript:

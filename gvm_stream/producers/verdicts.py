@@ -8,21 +8,21 @@ import trio
 
 from gvm_stream.allocator.statistics.grad_norm_proxy import grad_sq_norm_proxy
 from gvm_stream.allocator.types import Scored, Unscorable
+from gvm_stream.common.processes.start_failures import report_working
 from gvm_stream.config import Config
-from gvm_stream.metrics import Metrics
-from gvm_stream.processes.attempts import report_working
 from gvm_stream.producers.delivery import Delivery
 from gvm_stream.producers.engines.base import Completion, Request
-from gvm_stream.producers.groups import ComparisonWatch, Ended
-from gvm_stream.producers.holds import Holds
+from gvm_stream.producers.verdict_waits import Holds
+from gvm_stream.producers.whole_groups import ComparisonWatch, Ended
 from gvm_stream.sample import is_evaluation
-from gvm_stream.verify.answers import answer_text
+from gvm_stream.stream.metrics import Metrics
+from gvm_stream.stream.protocol import messages as m
+from gvm_stream.stream.protocol.kept_tokens import encode_kept
+from gvm_stream.stream.protocol.payload import pack, sampled_spans
 from gvm_stream.verify.outages.scoring import can_go_down, score
 from gvm_stream.verify.pool import VerifierPool
+from gvm_stream.verify.text_match import answer_text
 from gvm_stream.verify.verdict import Verdict, VerdictScored, VerifyItem
-from gvm_stream.wire import messages as m
-from gvm_stream.wire.kept import encode_kept
-from gvm_stream.wire.payload import pack, sampled_spans
 
 Decode = Callable[[Sequence[int]], str]
 ANSWER_TOKENS = 64

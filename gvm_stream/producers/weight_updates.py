@@ -8,15 +8,15 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
+from gvm_stream.common.processes.logs import set_version
 from gvm_stream.config import Config
 from gvm_stream.errors import ModelError, WeightsError, WeightsGone
-from gvm_stream.metrics import Metrics
-from gvm_stream.metrics.health import PATIENCE_S
-from gvm_stream.processes.logs import set_version
 from gvm_stream.producers.engine_thread import EngineThread, WeightsFailed, WeightsLoaded
 from gvm_stream.producers.relay import Relay
-from gvm_stream.weights.source import AnnouncedFile, WeightsSource
-from gvm_stream.wire import messages as m
+from gvm_stream.stream.metrics import Metrics
+from gvm_stream.stream.metrics.health import PATIENCE_S
+from gvm_stream.stream.protocol import messages as m
+from gvm_stream.stream.weights.source import AnnouncedFile, WeightsSource
 
 log = logging.getLogger(__name__)
 

@@ -12,9 +12,9 @@ from pathlib import Path
 
 import trio
 
+from gvm_stream.common.forks.client import Started, start_module
+from gvm_stream.common.processes.start_failures import HOPELESS, Attempts, Failure, watch_attempts
 from gvm_stream.errors import INTERRUPTED, ConfigError
-from gvm_stream.forks.client import Started, start_module
-from gvm_stream.processes.attempts import HOPELESS, Attempts, Failure, watch_attempts
 
 MIN_ROOM = 4096
 """Number of free bytes on a disk below which a log may have been truncated."""

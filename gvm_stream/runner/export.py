@@ -10,8 +10,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
+from gvm_stream.common.files import checkpoint_folders, require_access
 from gvm_stream.errors import ConfigError, ModelError, plain
-from gvm_stream.files import checkpoint_folders, require_access
 from gvm_stream.models.dtypes import DTYPES
 from gvm_stream.runner.model_folder import check_replaceable, replace_model
 
@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from transformers import PreTrainedModel
 
     from gvm_stream.config import Config
-    from gvm_stream.models.description import Files
-    from gvm_stream.models.rounding import KeptUpdate
+    from gvm_stream.models.folder_files import Files
+    from gvm_stream.models.stochastic_rounding import KeptUpdate
 
 WEIGHTS = "model.safetensors"
 MIN_KEPT = 0.8
@@ -31,7 +31,7 @@ MIN_KEPT = 0.8
 def checkpoint_of(run: Path, *, best: bool = False, averaged: bool = False) -> Path:
     """Return the newest checkpoint of a run, or its best model: as a checkpoint if one with the evaluated
     weights is kept. `averaged` says that checkpoints have an average of the weights."""
-    from gvm_stream.learner.best import best_state  # imports numpy
+    from gvm_stream.learner.checkpoints.best_model import best_state  # imports numpy
 
     folder = run / "checkpoints"
     require_access(folder)
@@ -58,7 +58,7 @@ def learner_folder(run: Path, config: Config) -> Path:
 def has_master_weights(config: Config, source: str) -> bool:
     """Return whether a model's weights are in float32 and rounded by the learner, as those of its checkpoints are.
     The base of an adapter is not: it is loaded in `model.dtype`."""
-    from gvm_stream.weights.original import OriginalWeights
+    from gvm_stream.stream.weights.original_names import OriginalWeights
 
     frozen = config.learner.lora_rank and source == config.model.source
     return not frozen and OriginalWeights(source).dtype == "float32"
@@ -66,8 +66,8 @@ def has_master_weights(config: Config, source: str) -> bool:
 
 def write_model(config: Config, source: str, folder: Path, dtype: str) -> None:
     """Write a model, or an adapter merged into its base, with the tensor names that the learner publishes."""
-    from gvm_stream.models.description import CONFIG, description, original_files, with_dtype, write_description
     from gvm_stream.models.files import ADAPTER, base_of, read_settings
+    from gvm_stream.models.folder_files import CONFIG, description, original_files, with_dtype, write_description
 
     try:
         base = base_of(source)
@@ -146,7 +146,7 @@ def _harm(run: Path, *, best: bool) -> str:
 
 def _export_adapter(config: Config, run: Path, source: Path, folder: Path) -> str:
     """Write the adapter of a checkpoint, and return the form of the export in a few words."""
-    from gvm_stream.models.description import for_adapter, write_description
+    from gvm_stream.models.folder_files import for_adapter, write_description
 
     write_description(for_adapter(_files(config, run, source)), folder)
     for file in source.glob("adapter_*"):
@@ -159,10 +159,10 @@ def _export_model(config: Config, run: Path, source: Path, folder: Path, wanted:
     form of the export in a few words."""
     import torch
 
-    from gvm_stream.models.description import CONFIG, model_settings, original_files, with_dtype, write_description
     from gvm_stream.models.files import base_of, is_adapter, text_settings
-    from gvm_stream.models.rounding import KeptUpdate, as_evaluated, rounded
-    from gvm_stream.weights.original import OriginalWeights
+    from gvm_stream.models.folder_files import CONFIG, model_settings, original_files, with_dtype, write_description
+    from gvm_stream.models.stochastic_rounding import KeptUpdate, as_evaluated, rounded
+    from gvm_stream.stream.weights.original_names import OriginalWeights
 
     adapter = is_adapter(str(source))
     base = _original(config) or (base_of(str(source)) if adapter else config.model.path)
@@ -222,10 +222,10 @@ def _original(config: Config) -> str:
 def _files(config: Config, run: Path, source: Path) -> Files:
     """Return all files but the weights for the export of a checkpoint. Earlier releases saved them through transformers
     and without a model card, so theirs are made again, from the original if it is still there."""
-    from gvm_stream.learner.checkpoint import damage_of
-    from gvm_stream.learner.model_card import trained_files
-    from gvm_stream.models.description import files_in
+    from gvm_stream.learner.checkpoints.model_card import trained_files
+    from gvm_stream.learner.checkpoints.save_and_load import damage_of
     from gvm_stream.models.files import RECORD
+    from gvm_stream.models.folder_files import files_in
 
     if source.name != "best" and (damage := damage_of(source, model_only=True)):
         sys.stderr.write(f"warning: {source} has changed since it was saved: {plain(damage)}\n")
@@ -260,9 +260,9 @@ def _merged(
 
 
 def _published(model: PreTrainedModel, dtype: str) -> dict[str, Tensor]:
-    from gvm_stream.learner.distributed import weights_of
+    from gvm_stream.learner.distributed.sharding import weights_of
     from gvm_stream.models.loading import skeleton
-    from gvm_stream.weights.causal_lm import checkpoint_names
+    from gvm_stream.stream.weights.causal_lm import checkpoint_names
 
     return checkpoint_names(skeleton(model.config), weights_of(model, dtype))
 
@@ -280,7 +280,7 @@ def _save(weights: dict[str, Tensor], folder: Path) -> None:
 
 def _usage(out: Path, *, adapter: bool) -> str:
     """Return the model card of an export as lines for the terminal."""
-    from gvm_stream.learner.model_card import ADAPTER_NOTE, statements
+    from gvm_stream.learner.checkpoints.model_card import ADAPTER_NOTE, statements
     from gvm_stream.models.files import RECORD
 
     try:

@@ -13,20 +13,20 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from gvm_stream.common.gpu_info import BFLOAT16, Gpu
 from gvm_stream.config import UNLIMITED_STEPS, Config, step_budget
 from gvm_stream.config.printing import toml_value
-from gvm_stream.display.terminal import size
 from gvm_stream.errors import GvmStreamError
-from gvm_stream.gpu_info import BFLOAT16, Gpu
 from gvm_stream.models.files import small_files, text_settings
+from gvm_stream.runner.display.terminal import size
 from gvm_stream.runner.gpus.fitting import LORA_RANK, Keys, changed
 from gvm_stream.runner.gpus.timing import BatchSeconds, batch_seconds, shares_gpus, trained_share
 from gvm_stream.runner.gpus.updates import UpdateSeconds
 from gvm_stream.runner.lengths import mean_length
 from gvm_stream.runner.setup.workload import CPU_SPEED, LEARNER_PASSES, MIN_BATCH_S
-from gvm_stream.sizing.disk_needs import run_bytes
-from gvm_stream.sizing.memory_needs import Shape, shape_of, trained_parameters
-from gvm_stream.sizing.weights_folder import SharedMemory, weights_root
+from gvm_stream.stream.sizing.disk_needs import run_bytes
+from gvm_stream.stream.sizing.memory_needs import Shape, shape_of, trained_parameters
+from gvm_stream.stream.sizing.weights_folder import SharedMemory, weights_root
 
 NO_THINKING = "data.chat_template_kwargs.enable_thinking"
 THINKING_FACTOR = 8
@@ -136,8 +136,8 @@ def _can_stop_thinking(config: Config) -> bool:
     mentioned = any(file.is_file() and b"enable_thinking" in file.read_bytes() for file in files)
     if config.data.format != "chat" or not (mentioned or config.data.chat_template):
         return False
-    from gvm_stream.data.chat_template import PromptEncoder
     from gvm_stream.models.tokens import load_tokenizer
+    from gvm_stream.tasks.data.chat_template import PromptEncoder
 
     tokenizer = load_tokenizer(config.model.source, chat_template=config.data.chat_template)
     switchable = "enable_thinking" in str(tokenizer.chat_template)

@@ -13,17 +13,17 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from gvm_stream.common.processes.deadline import DEADLINE_FILE, Deadline
+from gvm_stream.common.processes.program import module_command
+from gvm_stream.common.processes.start_failures import HOPELESS, Attempts, Failure, watch_attempts
+from gvm_stream.common.processes.system import RANK_STORE
 from gvm_stream.config import Config
 from gvm_stream.errors import INTERRUPTED, ConfigError, StreamError
-from gvm_stream.processes.attempts import HOPELESS, Attempts, Failure, watch_attempts
-from gvm_stream.processes.deadline import DEADLINE_FILE, Deadline
-from gvm_stream.processes.program import module_command
-from gvm_stream.processes.system import RANK_STORE
 from gvm_stream.runner.forecast import forecast
 from gvm_stream.runner.gpus.fitting import changed
 from gvm_stream.runner.gpus.placement import learner_ranks, visible_gpus
-from gvm_stream.sizing.memory_needs import engine_devices
-from gvm_stream.weights.shared_folder import SharedFolder
+from gvm_stream.stream.sizing.memory_needs import engine_devices
+from gvm_stream.stream.weights.shared_folder import SharedFolder
 
 log = logging.getLogger(__name__)
 

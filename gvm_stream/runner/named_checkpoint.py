@@ -6,11 +6,11 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
-from gvm_stream.broker.resuming import SPOOL, new_run_command
-from gvm_stream.broker.sqlite_spool import batches_in
+from gvm_stream.broker.resume.allowed_changes import SPOOL, new_run_command
+from gvm_stream.broker.storage.sqlite_spool import batches_in
+from gvm_stream.common.files import checkpoint_folders
 from gvm_stream.config.file import load_config
 from gvm_stream.errors import ConfigError
-from gvm_stream.files import checkpoint_folders
 
 
 def run_to_resume(path: Path, overrides: Sequence[str]) -> Path:
@@ -30,7 +30,7 @@ def run_to_resume(path: Path, overrides: Sequence[str]) -> Path:
         return run
     problem = f"{path} {obstacle}; expected {run} to continue that run"
     if checkpoint:
-        from gvm_stream.learner.best import best_state  # imports numpy
+        from gvm_stream.learner.checkpoints.best_model import best_state  # imports numpy
 
         step = state.step if (state := best_state(checkpoint)) else 0
         command = new_run_command(load_config(run, overrides), run, (step, checkpoint), overrides)
@@ -80,6 +80,6 @@ def _obstacle(path: Path, run: Path | None) -> str:
 
 
 def _damage(checkpoint: Path) -> str:
-    from gvm_stream.learner.checkpoint import damage_of  # imports torch
+    from gvm_stream.learner.checkpoints.save_and_load import damage_of  # imports torch
 
     return damage_of(checkpoint)

@@ -10,16 +10,16 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
+from gvm_stream.common.gpu_info import check_driver
 from gvm_stream.config import Config
 from gvm_stream.config.rules import refuse, table
 from gvm_stream.config.rules.rewards import named_kinds
 from gvm_stream.config.verifier import functions_of
-from gvm_stream.environments.tools.check import check_tools
 from gvm_stream.errors import ConfigError, ModelError
-from gvm_stream.gpu_info import check_driver
 from gvm_stream.methods import check_user_classes, load_methods, models_of
 from gvm_stream.methods.whole_groups import group_problem
 from gvm_stream.models.files import is_adapter, text_settings
+from gvm_stream.tasks.environments.tools.check import check_tools
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
@@ -40,7 +40,7 @@ def preflight(config: Config, *, learner_only: bool = False) -> None:
         check_driver()
     refuse(table.before_start(config))
     if config.learner.weights_dir not in ("", "auto"):
-        from gvm_stream.weights.host_cache import check_root
+        from gvm_stream.stream.weights.host_cache import check_root
 
         check_root(config.learner.weights_dir, "learner.weights_dir")
     try:
@@ -75,7 +75,7 @@ def _try_producer(config: Config) -> None:
     """Load the user's tools, verifier and engine."""
     check_tools(config)
     if ":" in config.verifier.kind:
-        from gvm_stream.verify.external import own_verifier
+        from gvm_stream.verify.python_and_http import own_verifier
 
         own_verifier(config.verifier)
     if ":" in config.producer.engine:
@@ -112,11 +112,11 @@ def _assemble(config: Config, key: str, source: str) -> None:
     from gvm_stream.learner.lora import add_adapter
     from gvm_stream.learner.optimizers.imported import check_imported
     from gvm_stream.models.adapters import load_adapter
-    from gvm_stream.models.head import head_problem
     from gvm_stream.models.kernels import set_attention
+    from gvm_stream.models.lm_head import head_problem
     from gvm_stream.models.loading import load_skeleton
     from gvm_stream.models.lora_targets import check_same_targets
-    from gvm_stream.weights.causal_lm import batching_problem
+    from gvm_stream.stream.weights.causal_lm import batching_problem
 
     model, learner, policy = load_skeleton(source, key), config.learner, key == "model.path"
     if text_settings(source)["model_type"] not in TESTED:

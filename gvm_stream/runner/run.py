@@ -16,7 +16,7 @@ import msgspec
 import trio
 import zmq
 
-from gvm_stream.broker.resuming import (
+from gvm_stream.broker.resume.allowed_changes import (
     SPOOL,
     check_resume,
     done_notice,
@@ -28,6 +28,8 @@ from gvm_stream.broker.resuming import (
     resume_notices,
     unfinished_notice,
 )
+from gvm_stream.common.files import INPUTS, numbered_folders, require_access, write_atomically
+from gvm_stream.common.user_code import require_variables, with_secrets
 from gvm_stream.config import Config, StreamSection
 from gvm_stream.config.credentials import OWN_OPTIONS, require_no_secrets
 from gvm_stream.config.dotted_keys import values_of
@@ -36,13 +38,13 @@ from gvm_stream.config.judges import api_key
 from gvm_stream.config.origins import Origins
 from gvm_stream.config.rules.rewards import runs_programs
 from gvm_stream.config.verifier import service_token
-from gvm_stream.display.progress import NO_EXTRA, ExtraOutput, Progress
+from gvm_stream.config.wording import COMMAND_LINE, Wording
 from gvm_stream.errors import ConfigError, DataError, StreamError, plain
-from gvm_stream.files import INPUTS, numbered_folders, require_access, write_atomically
-from gvm_stream.learner.retention import limit_is_given, retention_notice
+from gvm_stream.forks.run_imports import server_for
+from gvm_stream.learner.checkpoints.retention import limit_is_given, retention_notice
 from gvm_stream.models.files import require_model
+from gvm_stream.runner.display.progress import NO_EXTRA, ExtraOutput, Progress
 from gvm_stream.runner.forecast import forecast
-from gvm_stream.runner.fork_server import server_for
 from gvm_stream.runner.gpus.assignment import has_local_engines
 from gvm_stream.runner.gpus.fitting import changed
 from gvm_stream.runner.gpus.placement import (
@@ -54,11 +56,9 @@ from gvm_stream.runner.gpus.placement import (
 )
 from gvm_stream.runner.preflight import preflight
 from gvm_stream.runner.supervisor import Supervisor
-from gvm_stream.sizing.weights_folder import delete_published
-from gvm_stream.user_code import require_variables, with_secrets
+from gvm_stream.stream.protocol.sockets import bind_router
+from gvm_stream.stream.sizing.weights_folder import delete_published
 from gvm_stream.verify.code.confinement import require_sandbox
-from gvm_stream.wire.sockets import bind_router
-from gvm_stream.wording import COMMAND_LINE, Wording
 
 log = logging.getLogger(__name__)
 
@@ -210,7 +210,7 @@ def supervise(
         raise error(f"{problem}; {recovery_advice(config, folder, wording)}" if begun else problem)
     report = json.loads(report_path.read_text())
     try:
-        from gvm_stream.display.report.page import render  # matplotlib is slow to import, and checks its variables
+        from gvm_stream.runner.display.report.page import render  # matplotlib is slow, and checks its variables
 
         write_atomically(folder / "report.html", render(report, folder.name).encode())
     except (OSError, ValueError) as error:

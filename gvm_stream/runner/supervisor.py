@@ -18,22 +18,22 @@ from pathlib import Path
 
 import trio
 
+from gvm_stream.common.forks.client import wait_for_imports
+from gvm_stream.common.forks.request import NOT_WITH_VLLM, OFF, VARIABLE, off
+from gvm_stream.common.processes.event_loop import leaf_error, set_on_signal
 from gvm_stream.config import Config
-from gvm_stream.data.progress import follow_progress
-from gvm_stream.display.progress import Progress
-from gvm_stream.environments.notices import NoticeFile
 from gvm_stream.errors import INTERRUPTED, ConfigError, GvmStreamError, plain
-from gvm_stream.forks.client import wait_for_imports
-from gvm_stream.forks.request import NOT_WITH_VLLM, OFF, VARIABLE, off
-from gvm_stream.processes.event_loop import leaf_error, set_on_signal
 from gvm_stream.runner.child import Child
+from gvm_stream.runner.display.progress import Progress
 from gvm_stream.runner.gpus.placement import (
     Placement,
     division_advice,
     openmp_environment,
     visible_gpus,
 )
-from gvm_stream.wire.link import open_link
+from gvm_stream.stream.protocol.link import open_link
+from gvm_stream.tasks.data.progress import follow_progress
+from gvm_stream.tasks.environments.notices import NoticeFile
 
 log = logging.getLogger(__name__)
 

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from gvm_stream.config import VerifierSection
-from gvm_stream.verify.answers import UnreadableGold
 from gvm_stream.verify.extraction.extract import LETTER, Extraction, extract, gold_answer
 from gvm_stream.verify.extraction.normalise import normalise
 from gvm_stream.verify.extraction.options import read_option
+from gvm_stream.verify.text_match import UnreadableGold
 from gvm_stream.verify.verdict import Verdict, VerdictScored, VerifyItem
 
 

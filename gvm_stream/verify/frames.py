@@ -7,7 +7,7 @@ from typing import Protocol
 
 import msgspec
 
-from gvm_stream.credentials import has_secret, map_texts, without_values
+from gvm_stream.common.credentials import has_secret, map_texts, without_values
 
 READY = b"ready\n"
 """Bytes that a template process writes when it is ready to give out workers."""

@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 import msgspec
 
 from gvm_stream.config import VerifierSection
-from gvm_stream.verify.answers import NO_MARKER, UnreadableGold, answer_text, unreadable
+from gvm_stream.verify.text_match import NO_MARKER, UnreadableGold, answer_text, unreadable
 from gvm_stream.verify.verdict import Verdict, VerdictScored, VerifyItem
 
 Entry = dict[str, object]

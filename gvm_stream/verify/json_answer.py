@@ -15,7 +15,7 @@ from referencing import Registry
 from referencing.exceptions import Unresolvable
 
 from gvm_stream.config import VerifierSection
-from gvm_stream.verify.answers import NO_MARKER, UnreadableGold, answer_text, unreadable
+from gvm_stream.verify.text_match import NO_MARKER, UnreadableGold, answer_text, unreadable
 from gvm_stream.verify.verdict import Verdict, VerdictScored, VerifyItem
 
 Schema = dict[str, Any]

@@ -8,12 +8,12 @@ from fractions import Fraction
 from msgspec.structs import replace
 
 from gvm_stream.config import NumericSection, VerifierSection
-from gvm_stream.verify.answers import UnreadableGold, gold_text
 from gvm_stream.verify.extraction.extract import LAST_NUMBER, NUMBER, Extraction, extract, gold_answer
 from gvm_stream.verify.extraction.normalise import normalise
 from gvm_stream.verify.extraction.response import clean, untypeset
 from gvm_stream.verify.extraction.units import split_unit
 from gvm_stream.verify.math.numbers import plain, without_commas
+from gvm_stream.verify.text_match import UnreadableGold, gold_text
 from gvm_stream.verify.verdict import Verdict, VerdictScored, VerifyItem
 
 _NUMBER = re.compile(

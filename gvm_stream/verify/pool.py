@@ -1,7 +1,7 @@
 """The verifier pool. It runs in asyncio and in trio; `blocking.py` is for all other code.
 
 Parts of a reward that wait for something, or that need a whole group, are asked first (`parts/`). Workers then compute
-the other parts, one response at a time, and combine them (`scheduler.py`).
+the other parts, one response at a time, and combine them (`timeouts.py`).
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from gvm_stream.config.rules.rewards import verifier_problem
 from gvm_stream.config.verifier import MODEL_KINDS, VerifierSection, used_kinds
-from gvm_stream.verify import rules
+from gvm_stream.verify import scoring
 from gvm_stream.verify.outages.errors import ScoredResponses
 from gvm_stream.verify.outages.watch import OutageWatch
 from gvm_stream.verify.parts.client import ServiceClient
@@ -26,8 +26,8 @@ from gvm_stream.verify.parts.gather import Gathering, parts_of
 from gvm_stream.verify.parts.messages import PartCall, PartResult
 from gvm_stream.verify.processes import Template
 from gvm_stream.verify.reward.success import within_group
-from gvm_stream.verify.scheduler import Workers
 from gvm_stream.verify.stats import PoolStats as PoolStats
+from gvm_stream.verify.timeouts import Workers
 from gvm_stream.verify.verdict import CRASHED, Verdict, VerdictScored, VerifyItem
 
 
@@ -126,7 +126,7 @@ class VerifierPool:
         apart, started = [part for part in parts if part in self._services or part in together], anyio.current_time()
         items = await gathering.run(apart, together)
         if apart == parts:  # only their sum is left
-            verdicts = [rules.judge(self.settings, item) for item in items]
+            verdicts = [scoring.judge(self.settings, item) for item in items]
             self.stats.verdicts += len(items)
             self.stats.seconds.append(anyio.current_time() - started)
         else:

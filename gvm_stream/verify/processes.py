@@ -18,9 +18,9 @@ import msgspec
 import psutil
 from anyio.streams.buffered import BufferedByteReceiveStream
 
+from gvm_stream.common.processes.program import module_command
 from gvm_stream.config import VerifierSection
 from gvm_stream.errors import ConfigError, StreamError
-from gvm_stream.processes.program import module_command
 from gvm_stream.verify.code.confinement import require_sandbox
 from gvm_stream.verify.frames import READY, frame, split_frames
 from gvm_stream.verify.parts.messages import Greeting, PartCall, PartResult, Service

@@ -12,9 +12,9 @@ from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any, NamedTuple, TypeVar, cast
 
+from gvm_stream.common.user_code import NotImportable, forget_imports, import_path, with_secrets
 from gvm_stream.config.verifier import FUNCTION, MODEL_KINDS, VerifierSection, functions_of, used_kinds
 from gvm_stream.errors import ConfigError
-from gvm_stream.user_code import NotImportable, forget_imports, import_path, with_secrets
 from gvm_stream.verify.reward.columns import decode_columns, encode_columns
 from gvm_stream.verify.reward.logged import Logged
 from gvm_stream.verify.reward.signature import (

@@ -21,7 +21,7 @@ if __name__ == "__mp_main__":
         import os
         import sys
 
-        from gvm_stream.user_code import import_path
+        from gvm_stream.common.user_code import import_path
 
         for path in () if name.startswith("__") else os.environ[_FUNCTIONS].splitlines():
             import_path(path)

@@ -10,9 +10,9 @@ from typing import Literal
 
 import msgspec
 
-from gvm_stream.credentials import hidden
-from gvm_stream.reward_signal import is_success
-from gvm_stream.verify.faults import Fault, causes, fault_of_error
+from gvm_stream.common.credentials import hidden
+from gvm_stream.common.reward_signal import is_success
+from gvm_stream.verify.server_faults import Fault, causes, fault_of_error
 
 _LIBRARY = re.compile(r"/gvm_stream/|/lib/python3|^<frozen")
 

@@ -32,12 +32,12 @@ import psutil
 from gvm_stream.config import VerifierSection
 from gvm_stream.config.verifier import functions_of, named_keys
 from gvm_stream.errors import ConfigError
-from gvm_stream.verify import rules
+from gvm_stream.verify import scoring
+from gvm_stream.verify.captured_output import Output
 from gvm_stream.verify.code.confinement import confinement
-from gvm_stream.verify.external import called, own_verifier
 from gvm_stream.verify.frames import READY, frame, frame_without_secrets, read_frame
-from gvm_stream.verify.output import Output
 from gvm_stream.verify.parts.messages import Greeting, PartCall, Service, time_limit
+from gvm_stream.verify.python_and_http import called, own_verifier
 from gvm_stream.verify.reward_function import FunctionForms, function_forms, load_functions
 from gvm_stream.verify.script_main import become_main
 from gvm_stream.verify.verdict import VerifyItem
@@ -107,7 +107,7 @@ def prepare_template(settings: VerifierSection, kind: str) -> None:
         parse("$\\frac{1}{2}$", parsing_timeout=None)  # only some answers use it
         settings = msgspec.structs.replace(settings, kind="math", weights={}, functions={}, answer_marker="")
         for answer, response in _WARM_UP:
-            rules.judge(settings, VerifyItem(answer=answer, response=response))
+            scoring.judge(settings, VerifyItem(answer=answer, response=response))
     elif kind == "code":
         confinement()
     elif kind == "reasoning_gym":
@@ -167,7 +167,7 @@ def judge_for(settings: VerifierSection, connection: socket.socket, forms: Funct
                         _limit_cpu(settings.timeout_s)
                     armed_at, limit = time.monotonic(), time_limit(settings, job, first=first)
                     faulthandler.dump_traceback_later(limit + TIMER_S, exit=True, file=nowhere)
-                result = called(settings, job) if isinstance(job, PartCall) else rules.judge(settings, job)
+                result = called(settings, job) if isinstance(job, PartCall) else scoring.judge(settings, job)
                 stream.write(frame_without_secrets(result, *keys) if settings.runs_user_code else frame(result))
                 stream.flush()
                 first = False

@@ -120,7 +120,7 @@ def test_the_documentation_lists_every_budget_and_objective() -> None:
 def test_vllm_starts_without_a_word_where_only_the_allocator_is_installed(monkeypatch: pytest.MonkeyPatch) -> None:
     (plugin,) = entry_points(group="vllm.general_plugins", name="gvm_stream")
     monkeypatch.setattr("gvm_stream.dependencies.installed.find_spec", lambda name: None if name == "trio" else name)
-    monkeypatch.setitem(sys.modules, "gvm_stream.weights.vllm_transfer", None)  # importing it would be an error
+    monkeypatch.setitem(sys.modules, "gvm_stream.stream.weights.vllm_transfer", None)  # importing it would be an error
     plugin.load()()
     monkeypatch.setattr("gvm_stream.dependencies.installed.find_spec", lambda name: name)
     with pytest.raises(ImportError):

@@ -7,7 +7,7 @@ import json
 import pytest
 
 import gvm_stream
-from gvm_stream.cli import main
+from gvm_stream.commands.cli import main
 from gvm_stream.errors import ConfigError
 from tests.support import forks
 from tests.support.stream_processes import free_address

@@ -11,7 +11,7 @@ import gvm_stream
 from gvm_stream.api.calls import CALL, Match, call_of
 from gvm_stream.api.settings import new_config, resumed_config
 from gvm_stream.api.staging import InputFiles
-from gvm_stream.broker.resuming import SPOOL, check_resume, nothing_left
+from gvm_stream.broker.resume.allowed_changes import SPOOL, check_resume, nothing_left
 from gvm_stream.config.dotted_keys import nested, values_of
 from gvm_stream.config.file import load_config, written
 from gvm_stream.errors import GvmStreamError

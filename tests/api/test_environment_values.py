@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
+from gvm_stream.common.user_code import require_variables
 from gvm_stream.errors import ConfigError
-from gvm_stream.user_code import require_variables
 from tests.support import ROOT
 from tests.support.made_up_secret import ROTATED, SECRET, files_with_secret
 

@@ -19,12 +19,12 @@ from transformers import AutoTokenizer
 
 from gvm_stream.api.data_keys import data_source
 from gvm_stream.config import DataSection, VerifierSection
-from gvm_stream.data.rows.prompt import read_prompt
-from gvm_stream.data.sources import read_rows
-from gvm_stream.data.store import load_prompt_set
 from gvm_stream.errors import ConfigError
+from gvm_stream.tasks.data.prompt_store import load_prompt_set
+from gvm_stream.tasks.data.rows.prompt import read_prompt
+from gvm_stream.tasks.data.sources import read_rows
 from gvm_stream.verify.reward_function import forget_functions
-from gvm_stream.verify.rules import judge
+from gvm_stream.verify.scoring import judge
 from gvm_stream.verify.verdict import VerifyItem
 from tests.support import ROOT
 from tests.support.reward_calls import call
@@ -171,7 +171,7 @@ def test_prompts_are_prepared_beside_a_function_that_holds_a_tokenizer(tmp_path)
     config |= {"verifier": keys, "sampling": {"max_tokens": 8}}
     config["data"]["max_prompt_tokens"] = 64
     (tmp_path / "config.json").write_text(json.dumps(config))
-    command = [sys.executable, "-m", "gvm_stream.data.prepare", tmp_path / "config.json", tmp_path / "prompts"]
+    command = [sys.executable, "-m", "gvm_stream.tasks.data.prepare", tmp_path / "config.json", tmp_path / "prompts"]
     subprocess.run(command, cwd=ROOT, check=True)
     assert load_prompt_set(tmp_path / "prompts").train
 

@@ -9,7 +9,7 @@ from gvm_stream.api.calls import CALL, call_of, own_run
 from gvm_stream.api.keys import translate
 from gvm_stream.api.settings import new_config
 from gvm_stream.api.staging import InputFiles
-from gvm_stream.broker.resuming import SPOOL
+from gvm_stream.broker.resume.allowed_changes import SPOOL
 from gvm_stream.config import step_budget
 from gvm_stream.config.dotted_keys import nested
 from gvm_stream.config.file import parse_config

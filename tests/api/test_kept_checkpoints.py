@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 import gvm_stream
-from gvm_stream.cli import main
+from gvm_stream.commands.cli import main
+from gvm_stream.common.files import checkpoint_folders
 from gvm_stream.errors import ConfigError
-from gvm_stream.files import checkpoint_folders
 from tests.support import ROOT
 from tests.support.stream_processes import free_address
 

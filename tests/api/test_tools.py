@@ -8,7 +8,7 @@ from typing import Literal
 import pytest
 
 import gvm_stream
-from gvm_stream.cli import main
+from gvm_stream.commands.cli import main
 from gvm_stream.errors import ConfigError
 from tests.support import forks
 from tests.support.stream_processes import free_address

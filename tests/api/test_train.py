@@ -14,9 +14,9 @@ from jupyter_client.manager import start_new_kernel
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 import gvm_stream
-from gvm_stream.cli import main
+from gvm_stream.commands.cli import main
+from gvm_stream.common.user_code import import_path
 from gvm_stream.errors import ConfigError, DataError
-from gvm_stream.user_code import import_path
 from tests.support import ROOT, forks
 from tests.support.reward_keys import reward_keys
 from tests.support.stream_processes import free_address

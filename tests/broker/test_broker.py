@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from gvm_stream.wire import messages as m
+from gvm_stream.stream.protocol import messages as m
 from tests.support.scripted_peers import AGREED, Learner, Peer, Producer, Stage, config, ready, weights
 
 

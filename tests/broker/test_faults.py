@@ -11,11 +11,11 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_state_machine_as_test
 
 from gvm_stream.allocator.types import Disposition
-from gvm_stream.broker.recovery import recover
+from gvm_stream.broker.resume.recovery import recover
 from gvm_stream.broker.run_state import RunState
 from gvm_stream.config import Config
-from gvm_stream.wire import messages as m
-from gvm_stream.wire.payload import rollout_ids_of
+from gvm_stream.stream.protocol import messages as m
+from gvm_stream.stream.protocol.payload import rollout_ids_of
 from tests.support.effort import effort
 from tests.support.scripted_peers import Learner, Peer, Producer, Stage, config, prompt_set, rollout_of
 

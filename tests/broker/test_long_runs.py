@@ -6,9 +6,9 @@ import pytest
 from msgspec.msgpack import encode
 from msgspec.structs import replace
 
-from gvm_stream.broker.budgets import Spent
-from gvm_stream.broker.spool import Changes
-from gvm_stream.wire import messages as m
+from gvm_stream.broker.stopping.budgets import Spent
+from gvm_stream.broker.storage.spool import Changes
+from gvm_stream.stream.protocol import messages as m
 from tests.support.scripted_peers import Learner, Stage, config, ready, rollout_of
 
 

@@ -8,9 +8,9 @@ import msgspec
 import pytest
 
 from gvm_stream.broker.main import SPOOL, main, prepare
-from gvm_stream.data.prompts import PromptSet
-from gvm_stream.data.store import save_prompt_set
 from gvm_stream.errors import ConfigError, StreamError
+from gvm_stream.tasks.data.prompt_store import save_prompt_set
+from gvm_stream.tasks.data.prompts import PromptSet
 from tests.support.chaos import write_config
 
 

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from gvm_stream.allocator.types import Failed
-from gvm_stream.wire import messages as m
+from gvm_stream.stream.protocol import messages as m
 from tests.support.scripted_peers import Stage, config, done, ready, weights
 
 

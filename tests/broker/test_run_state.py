@@ -9,12 +9,12 @@ import msgspec
 import pytest
 
 from gvm_stream.allocator.types import Disposition
-from gvm_stream.broker.journal import Trained, WeightsPublished, decode_entry
-from gvm_stream.broker.recovery import initial_state, recover
+from gvm_stream.broker.resume.recovery import initial_state, recover
 from gvm_stream.broker.run_state import RunState
+from gvm_stream.broker.storage.journal import Trained, WeightsPublished, decode_entry
 from gvm_stream.config import Config
-from gvm_stream.wire import messages as m
-from gvm_stream.wire.messages import StepDone, ToAllocator
+from gvm_stream.stream.protocol import messages as m
+from gvm_stream.stream.protocol.messages import StepDone, ToAllocator
 from tests.support.allocator_world import NAMES, PLANS, has_target
 from tests.support.scripted_peers import Learner, Producer, Stage, config, done, prompt_set, ready
 
@@ -29,7 +29,7 @@ CHANCES: dict[str, Any] = {
 
 @pytest.fixture
 def whole_journal(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gvm_stream.broker.snapshots.SnapshotSchedule.is_due", False)
+    monkeypatch.setattr("gvm_stream.broker.storage.snapshots.SnapshotSchedule.is_due", False)
 
 
 def fresh(config: Config) -> RunState:

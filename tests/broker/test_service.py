@@ -16,18 +16,18 @@ import trio
 import zmq
 
 from gvm_stream.broker.broker import Broker
-from gvm_stream.broker.journal import Restarted, Upgraded, WeightsPublished, decode_entry
 from gvm_stream.broker.run_state import RunState
 from gvm_stream.broker.service import serve
-from gvm_stream.broker.spool import Spool, SpoolWrite
-from gvm_stream.broker.sqlite_spool import SqliteSpool
+from gvm_stream.broker.storage.journal import Restarted, Upgraded, WeightsPublished, decode_entry
+from gvm_stream.broker.storage.spool import Spool, SpoolWrite
+from gvm_stream.broker.storage.sqlite_spool import SqliteSpool
 from gvm_stream.errors import StreamError
-from gvm_stream.metrics import Metrics
-from gvm_stream.wire import messages as m
-from gvm_stream.wire.codec import decode_to_peer, encode
-from gvm_stream.wire.link import identity_of
-from gvm_stream.wire.sockets import connect_dealer, parse_address
-from gvm_stream.wire.zmq_trio import ZmqSocket
+from gvm_stream.stream.metrics import Metrics
+from gvm_stream.stream.protocol import messages as m
+from gvm_stream.stream.protocol.codec import decode_to_peer, encode
+from gvm_stream.stream.protocol.link import identity_of
+from gvm_stream.stream.protocol.sockets import connect_dealer, parse_address
+from gvm_stream.stream.protocol.zmq_trio import ZmqSocket
 from tests.support.doubles import local_stream
 from tests.support.routers import router
 from tests.support.scripted_peers import AGREED, config, prompt_set, rollout_of
@@ -190,7 +190,7 @@ async def test_a_peer_that_vanishes_does_not_end_the_service(tmp_path: Path) -> 
 async def test_what_was_answered_is_written_down_and_a_stop_ends_the_service_after_the_goodbyes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("gvm_stream.broker.ending.STOP_GRACE_S", 600.0)
+    monkeypatch.setattr("gvm_stream.broker.stopping.ending.STOP_GRACE_S", 600.0)
     with trio.fail_after(60):
         async with service(tmp_path) as running, running.peer("learner") as learner:
             await learner.say(m.Published(weights=WEIGHTS, step=0))

@@ -8,12 +8,13 @@ from itertools import product
 
 import pytest
 
-from gvm_stream.broker import broker, roster, run_state
+from gvm_stream.broker import broker, run_state
 from gvm_stream.broker.history.record import Record
 from gvm_stream.broker.history.rows import EvalRow
-from gvm_stream.broker.producer_side import ProducerSide
+from gvm_stream.broker.peers import roster
+from gvm_stream.broker.peers.producer_side import ProducerSide
 from gvm_stream.broker.run_state import RunState
-from gvm_stream.wire.messages import RolloutReport
+from gvm_stream.stream.protocol.messages import RolloutReport
 from tests.support.effort import effort
 from tests.support.simulation.scenario import FAULTS, METHODS, Scenario
 from tests.support.simulation.world import simulate

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from gvm_stream.cli import _parser
+from gvm_stream.commands.cli import _parser
 from gvm_stream.commands.help import ROLES, STATUSES
 from gvm_stream.dependencies.own_version import own_version
 from tests.support import ROOT, forks

@@ -14,7 +14,7 @@ import pytest
 
 from gvm_stream.broker.history.record import Record
 from gvm_stream.broker.history.rows import EvalRow, SetRow
-from gvm_stream.cli import main
+from gvm_stream.commands.cli import main
 from gvm_stream.commands.compare import comparison, tables
 from gvm_stream.commands.compare.conclusions import conclusions
 from gvm_stream.commands.compare.curves import LearningCurve, cost_ratio

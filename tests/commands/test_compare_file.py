@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from gvm_stream.cli import main
+from gvm_stream.commands.cli import main
 from gvm_stream.commands.compare.control import control_of
 from gvm_stream.commands.compare.experiment import plan
 from gvm_stream.commands.compare.keys import differing

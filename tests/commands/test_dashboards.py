@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import yaml
 
-from gvm_stream.cli import main
+from gvm_stream.commands.cli import main
 from tests.support import ROOT
 
 ALERTS = "prometheus/alerts.yml"

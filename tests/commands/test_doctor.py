@@ -20,10 +20,10 @@ from gvm_stream.config.file import load_config
 from gvm_stream.errors import ConfigError
 from gvm_stream.runner.gpus import placement
 from gvm_stream.runner.gpus.placement import Gpu
-from gvm_stream.sizing.disk_needs import rollout_bytes
-from gvm_stream.sizing.memory_needs import Shape
-from gvm_stream.wire.keys import create_keys, fingerprint, load_pair
-from gvm_stream.wire.own_keys import own_keys
+from gvm_stream.stream.protocol.keys import create_keys, fingerprint, load_pair
+from gvm_stream.stream.protocol.own_keys import own_keys
+from gvm_stream.stream.sizing.disk_needs import rollout_bytes
+from gvm_stream.stream.sizing.memory_needs import Shape
 from tests.support import ROOT, forks
 from tests.support.doubles import mounted
 from tests.support.stream_processes import free_address

@@ -8,8 +8,8 @@ import pytest
 
 from gvm_stream.commands.eval import evaluate
 from gvm_stream.config.file import load_config
-from gvm_stream.data.prompts import PromptSet
-from gvm_stream.data.store import save_prompt_set
+from gvm_stream.tasks.data.prompt_store import save_prompt_set
+from gvm_stream.tasks.data.prompts import PromptSet
 from tests.support import ROOT
 
 EXAMPLE = ROOT / "examples" / "arithmetic.toml"

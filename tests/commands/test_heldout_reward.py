@@ -6,16 +6,16 @@ import re
 
 import pytest
 
-from gvm_stream.broker.evaluation import EvalRound
+from gvm_stream.broker.evaluation.heldout_rounds import EvalRound
 from gvm_stream.broker.history.record import Record
 from gvm_stream.broker.history.rows import EvalRow
 from gvm_stream.broker.history.verdict import RunFinding, verdict_of
-from gvm_stream.cli import main
+from gvm_stream.commands.cli import main
 from gvm_stream.commands.watch.directory import result_of
-from gvm_stream.display import terminal
-from gvm_stream.display.progress import Progress
-from gvm_stream.display.report.page import render
-from gvm_stream.heldout_scores import measure_of
+from gvm_stream.runner.display import terminal
+from gvm_stream.runner.display.progress import Progress
+from gvm_stream.runner.display.report.page import render
+from gvm_stream.stream.report.heldout_scores import measure_of
 from gvm_stream.verify.reward.history import GUESSED, RewardHistory
 from tests.support.report_samples import CONFIG, report
 from tests.support.status_samples import status

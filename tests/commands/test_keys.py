@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 import zmq
 
-from gvm_stream.cli import main
+from gvm_stream.commands.cli import main
 from gvm_stream.errors import ConfigError
-from gvm_stream.wire.keys import (
+from gvm_stream.stream.protocol.keys import (
     MEMBERS,
     PUBLIC,
     add_key,
@@ -23,7 +23,7 @@ from gvm_stream.wire.keys import (
     secret_path,
     server_key,
 )
-from gvm_stream.wire.messages import Role
+from gvm_stream.stream.protocol.messages import Role
 
 
 @pytest.fixture

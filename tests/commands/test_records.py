@@ -6,7 +6,7 @@ import json
 import numpy as np
 import pytest
 
-from gvm_stream import cli
+from gvm_stream.commands import cli
 
 FEW = ["--seeds=2", "--per-prompt=8"]
 

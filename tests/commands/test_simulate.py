@@ -15,7 +15,7 @@ from gvm_stream.allocator.online import OnlineAllocator
 from gvm_stream.allocator.policies import Design
 from gvm_stream.allocator.settings import Settings
 from gvm_stream.allocator.types import Disposition
-from gvm_stream.cli import split_overrides
+from gvm_stream.commands.cli import split_overrides
 from gvm_stream.commands.simulate.commands import add_command
 from gvm_stream.commands.simulate.drive import SimulatedStep, drive
 from gvm_stream.commands.simulate.measure import measure

@@ -14,16 +14,16 @@ import msgspec
 import pytest
 import trio
 
-from gvm_stream.cli import main
+from gvm_stream.commands.cli import main
 from gvm_stream.commands.watch.commands import stream_of
 from gvm_stream.commands.watch.status import ask, observer
 from gvm_stream.config import StreamSection
 from gvm_stream.config.file import written
-from gvm_stream.display import terminal
-from gvm_stream.display.status_view import picture
 from gvm_stream.errors import ConfigError
-from gvm_stream.wire.link import open_link
-from gvm_stream.wire.messages import Hello, Refused, Status, StatusRequest, ToPeer, Wait, Welcome
+from gvm_stream.runner.display import terminal
+from gvm_stream.runner.display.status_view import picture
+from gvm_stream.stream.protocol.link import open_link
+from gvm_stream.stream.protocol.messages import Hello, Refused, Status, StatusRequest, ToPeer, Wait, Welcome
 from tests.support.command_line import error_of, gvm
 from tests.support.doubles import ScriptedAllocator, local_stream, scripted_allocator
 from tests.support.report_samples import CONFIG as SETTINGS

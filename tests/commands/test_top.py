@@ -19,10 +19,10 @@ import pytest
 import trio
 
 from gvm_stream.config import StreamSection
-from gvm_stream.display import terminal
-from gvm_stream.display.terminal import PlainConsole
-from gvm_stream.display.top_view import LATE_S, TopView, picture
-from gvm_stream.wire.messages import Hello, Status, StatusRequest, Wait, Welcome
+from gvm_stream.runner.display import terminal
+from gvm_stream.runner.display.terminal import PlainConsole
+from gvm_stream.runner.display.top_view import LATE_S, TopView, picture
+from gvm_stream.stream.protocol.messages import Hello, Status, StatusRequest, Wait, Welcome
 from tests.support.doubles import ScriptedAllocator, local_stream, scripted_allocator
 from tests.support.status_samples import STATS, new_run, peer, status
 

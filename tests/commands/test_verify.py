@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from datasets import Dataset
 
-from gvm_stream.cli import main
+from gvm_stream.commands.cli import main
 from gvm_stream.commands.verify.cases import Case, Judged, count
 from gvm_stream.verify.verdict import Verdict, VerdictScored, VerdictUnscorable
 from tests.support import ROOT

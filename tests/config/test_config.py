@@ -16,7 +16,7 @@ from gvm_stream.config.file import load_config, parse_config
 from gvm_stream.config.printing import documented, meanings_of
 from gvm_stream.config.synonyms import SYNONYMS
 from gvm_stream.errors import ConfigError
-from gvm_stream.wire.shared_config import OPEN_DTYPE, SHARED_KEYS, shared_config_of
+from gvm_stream.stream.protocol.shared_config import OPEN_DTYPE, SHARED_KEYS, shared_config_of
 from tests.support import ROOT
 
 REPOSITORY = ROOT
@@ -357,7 +357,7 @@ def test_agreed_values_are_texts_and_take_only_the_name_of_the_model() -> None:
 
 
 def test_importing_the_configuration_and_the_command_line_stays_light() -> None:
-    code = "import gvm_stream.config, gvm_stream.config.file, gvm_stream.cli, sys; print(*sys.modules)"
+    code = "import gvm_stream.config, gvm_stream.config.file, gvm_stream.commands.cli, sys; print(*sys.modules)"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     heavy = {"torch", "transformers", "datasets", "numpy", "zmq", "trio", "rich", "prometheus_client", "matplotlib"}
     assert not heavy & set(done.stdout.split())

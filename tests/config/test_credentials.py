@@ -4,14 +4,14 @@ import json
 
 import pytest
 
-from gvm_stream.broker.resuming import changes, read_config
+from gvm_stream.broker.resume.allowed_changes import changes, read_config
+from gvm_stream.common.user_code import with_secrets
 from gvm_stream.config.credentials import shown
 from gvm_stream.config.dotted_keys import nested
 from gvm_stream.config.file import load_config, parse_config, resolve_config, written
 from gvm_stream.config.judges import JudgeSection, api_key
 from gvm_stream.errors import ConfigError
 from gvm_stream.runner.run import check_run
-from gvm_stream.user_code import with_secrets
 from tests.support.made_up_secret import ROTATED, SECRET
 
 BASE = {"model.path": "model", "data.train": "train.jsonl"}

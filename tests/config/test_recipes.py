@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from gvm_stream.allocator import OnlineAllocator, Scored
-from gvm_stream.cli import main
+from gvm_stream.commands.cli import main
 from gvm_stream.config import AllocationSection, Config
 from gvm_stream.config.allocator_settings import allocator_settings
 from gvm_stream.config.dotted_keys import values_of

@@ -60,7 +60,7 @@ def test_they_are_hidden_from_plain_scripts_until_they_are_replaced(tmp_path):
 def test_a_driver_for_an_older_major_version_of_cuda_is_refused(monkeypatch, build, device):
     driver, load = SimpleNamespace(cuDriverGetVersion=lambda to: setattr(to.contents, "value", 12040)), ctypes.CDLL
     monkeypatch.setattr(ctypes, "CDLL", lambda name, *a, **k: driver if name == "libcuda.so.1" else load(name, *a, **k))
-    monkeypatch.setattr("gvm_stream.gpu_info.build_of", lambda name: build)
+    monkeypatch.setattr("gvm_stream.common.gpu_info.build_of", lambda name: build)
     config = load_config(ROOT / "examples" / "arithmetic.toml", [f"learner.device={device}"])
     if (build, device) == ("cu130", "cuda"):
         with pytest.raises(ConfigError, match=r"built for CUDA 13, .* supports CUDA 12\.4; expected driver 580"):

@@ -12,13 +12,13 @@ from msgspec.structs import replace
 
 from gvm_stream import methods
 from gvm_stream.allocator import OnlineAllocator, Settings
+from gvm_stream.common.user_code import import_class
 from gvm_stream.config.file import parse_config
 from gvm_stream.estimators.advantages import Group
 from gvm_stream.estimators.losses import Responses
 from gvm_stream.producers.engines.base import own_engine
-from gvm_stream.user_code import import_class
+from gvm_stream.stream.protocol.samples import decode_group
 from gvm_stream.verify.verdict import Verifier, VerifyItem
-from gvm_stream.wire.samples import decode_group
 from tests.support import ROOT
 from tests.support import training as small
 

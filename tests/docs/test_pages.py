@@ -16,8 +16,8 @@ from pathlib import Path
 import pytest
 from msgspec import inspect as types
 
-from gvm_stream import cli
 from gvm_stream.allocator import Settings
+from gvm_stream.commands import cli
 from gvm_stream.commands.arguments import example_file
 from gvm_stream.config import Config
 from gvm_stream.config.file import load_config, parse_config

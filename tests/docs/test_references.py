@@ -11,7 +11,7 @@ import pytest
 from msgspec import inspect as types
 
 from gvm_stream.config import Config
-from gvm_stream.metrics.table import TABLE
+from gvm_stream.stream.metrics.table import TABLE
 from tests.support import ROOT
 
 SCRIPT = runpy.run_path(str(ROOT / "ops" / "references.py"))

@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from gvm_stream.weights.adapter_file import is_adapter_file
+from gvm_stream.stream.weights.adapter_file import is_adapter_file
 from tests.support.families import TOKENIZER as MODEL
 from tests.support.gate import Gate
 from tests.support.stream_processes import (

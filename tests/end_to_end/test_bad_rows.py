@@ -6,7 +6,7 @@ import pytest
 
 import gvm_stream
 from gvm_stream.broker.history.suspects import CAUSES
-from gvm_stream.cli import main
+from gvm_stream.commands.cli import main
 from tests.support import ROOT, forks
 
 EXAMPLE = ROOT / "examples" / "arithmetic"

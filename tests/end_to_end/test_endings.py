@@ -9,7 +9,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from gvm_stream.learner.checkpoint import complete_checkpoints
+from gvm_stream.learner.checkpoints.save_and_load import complete_checkpoints
 from tests.support import ROOT
 from tests.support.gate import Gate
 from tests.support.matrix.full_run import wait_until

@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 from gvm_stream.allocator import Disposition, Scored
-from gvm_stream.broker.run_length import epochs_before
 from gvm_stream.broker.run_state import RunState
+from gvm_stream.broker.stopping.run_length import epochs_before
 from gvm_stream.config.dotted_keys import nested
 from gvm_stream.config.file import parse_config
 from gvm_stream.estimators.base import Group

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from gvm_stream.forks.client import wait_for_imports
-from gvm_stream.forks.request import VARIABLE
+from gvm_stream.common.forks.client import wait_for_imports
+from gvm_stream.common.forks.request import VARIABLE
 from tests.support.stream_processes import ROOT, free_address
 
 pytestmark = [pytest.mark.stream, pytest.mark.timeout(600)]

@@ -8,8 +8,8 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from gvm_stream.learner.loss_scale import HIGHEST
-from gvm_stream.models.rounding import rounded
+from gvm_stream.learner.precision.loss_scale import HIGHEST
+from gvm_stream.models.stochastic_rounding import rounded
 from tests.support import ROOT
 from tests.support.gate import Gate
 from tests.support.stream_processes import CONFIG, TIMEOUT_S, assert_account_sums, kill_all, report, started, steady

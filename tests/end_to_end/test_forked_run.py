@@ -8,8 +8,8 @@ import sys
 import psutil
 import pytest
 
-from gvm_stream.environments.start import WORKER
-from gvm_stream.forks.request import VARIABLE
+from gvm_stream.common.forks.request import VARIABLE
+from gvm_stream.tasks.environments.start import WORKER
 from tests.support import ROOT
 from tests.support.gate import VARIABLE as GATE
 from tests.support.gate import Gate
@@ -43,7 +43,7 @@ def test_train_forks_its_processes_and_outlives_their_server(tmp_path):
         try:
             gate.hold(0)
             everyone, children = descendants(caller.pid), psutil.Process(caller.pid).children()
-            (server,) = (child for child in children if "gvm_stream.forks.server" in child.cmdline())
+            (server,) = (child for child in children if "gvm_stream.common.forks.server" in child.cmdline())
             assert {"learner", "producer", WORKER} <= {word for fork in server.children() for word in fork.cmdline()}
             server.kill()
             gate.open()

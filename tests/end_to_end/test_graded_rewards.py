@@ -13,7 +13,7 @@ from gvm_stream.allocator import BatchAllocator, OnlineAllocator, Rollouts, Scor
 from gvm_stream.allocator.policies import POLICIES
 from gvm_stream.allocator.published.coefficients import class_conditional
 from gvm_stream.allocator.published.stopping import Rule
-from gvm_stream.broker.evaluation import EvalRound
+from gvm_stream.broker.evaluation.heldout_rounds import EvalRound
 from gvm_stream.broker.history.record import Record
 from gvm_stream.broker.history.rows import EvalRow
 from gvm_stream.config import LearnerSection

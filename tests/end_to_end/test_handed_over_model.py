@@ -12,16 +12,16 @@ from transformers import AutoConfig, AutoModelForCausalLM
 
 from gvm_stream import TrainResult
 from gvm_stream.api.model_objects import Origin, update
-from gvm_stream.cli import main
+from gvm_stream.commands.cli import main
 from gvm_stream.commands.eval_weights import as_whole_model
 from gvm_stream.config.file import load_config, written
 from gvm_stream.errors import ConfigError
-from gvm_stream.learner.best import BestModel
-from gvm_stream.learner.distributed import weights_of
+from gvm_stream.learner.checkpoints.best_model import BestModel
+from gvm_stream.learner.distributed.ranks import Ranks
+from gvm_stream.learner.distributed.sharding import weights_of
 from gvm_stream.learner.model import load_and_shard
-from gvm_stream.learner.ranks import Ranks
-from gvm_stream.models.description import description, write_description
-from gvm_stream.wire.messages import Evaluated
+from gvm_stream.models.folder_files import description, write_description
+from gvm_stream.stream.protocol.messages import Evaluated
 from tests.support.effort import effort
 from tests.support.matrix.rows import Row
 from tests.support.matrix.short_run import STEPS, short_config, train

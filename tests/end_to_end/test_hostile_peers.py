@@ -18,11 +18,11 @@ import trio
 import zmq
 
 from gvm_stream.config import Config, StreamSection
-from gvm_stream.wire import messages as m
-from gvm_stream.wire.codec import decode_to_peer, encode
-from gvm_stream.wire.link import identity_of, open_link
-from gvm_stream.wire.shared_config import shared_config_of
-from gvm_stream.wire.sockets import connect_dealer, parse_address
+from gvm_stream.stream.protocol import messages as m
+from gvm_stream.stream.protocol.codec import decode_to_peer, encode
+from gvm_stream.stream.protocol.link import identity_of, open_link
+from gvm_stream.stream.protocol.shared_config import shared_config_of
+from gvm_stream.stream.protocol.sockets import connect_dealer, parse_address
 from tests.support import chaos
 from tests.support.gate import Gate
 from tests.support.strangers import STRANGERS, PickleBomb

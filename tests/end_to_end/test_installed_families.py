@@ -11,7 +11,7 @@ import torch
 import transformers
 
 import gvm_stream
-from gvm_stream.weights.canary import canary_logprobs, canary_tokens
+from gvm_stream.stream.weights.canary import canary_logprobs, canary_tokens
 from tests.support import ROOT
 from tests.support.families import FAMILIES, VOCABULARY, save_family
 from tests.support.matrix.rows import END_TOKENS
@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.installed, pytest.mark.timeout(900)]
 SCRIPT = """
 import json, sys
 import gvm_stream
-from gvm_stream.cli import main
+from gvm_stream.commands.cli import main
 
 def parity(response):
     return sum(response.encode()) % 2
@@ -92,7 +92,7 @@ def test_the_example_with_images_is_trained(tmp_path):
 def test_the_verifier_of_mathematics_and_the_readers_of_tables_work(tmp_path):
     script = """
 import csv, datasets, openpyxl
-from gvm_stream.cli import main
+from gvm_stream.commands.cli import main
 
 rows = [("question", "answer"), *((f"{a}/{b}=", rf"\\\\frac{{{a}}}{{{b}}}") for a in range(1, 9) for b in range(1, 9))]
 book = openpyxl.Workbook()

@@ -7,11 +7,11 @@ from msgspec.structs import replace
 
 from gvm_stream.api.train import _result
 from gvm_stream.broker.history.verdict import RunFinding, verdict_of
-from gvm_stream.cli import main
+from gvm_stream.commands.cli import main
 from gvm_stream.config import EvalSection
-from gvm_stream.display.progress import Progress
-from gvm_stream.display.report.answers import learned
-from gvm_stream.heldout_scores import paired_change
+from gvm_stream.runner.display.progress import Progress
+from gvm_stream.runner.display.report.answers import learned
+from gvm_stream.stream.report.heldout_scores import paired_change
 from tests.support import scripted_peers as peers
 
 

@@ -7,7 +7,7 @@ from itertools import combinations
 
 import pytest
 
-from gvm_stream import cli
+from gvm_stream.commands import cli
 from tests.support.effort import few
 from tests.support.matrix.full_run import full_run
 from tests.support.matrix.rows import ADAPTERS, EPISODES, EXTRA, FACTORS, IMAGES, Row, table, write_config

@@ -13,8 +13,8 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 import gvm_stream
-from gvm_stream.metrics import TABLE
-from gvm_stream.metrics.table import Spec
+from gvm_stream.stream.metrics import TABLE
+from gvm_stream.stream.metrics.table import Spec
 from tests.support.ports import occupied
 from tests.support.stream_processes import CONFIG, TIMEOUT_S, find, overrides, started, wait_for_status
 

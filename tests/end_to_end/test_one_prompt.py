@@ -5,7 +5,7 @@ import json
 import pytest
 
 import gvm_stream
-from gvm_stream.cli import main
+from gvm_stream.commands.cli import main
 from tests.support import ROOT, forks
 from tests.support.stream_processes import free_address
 

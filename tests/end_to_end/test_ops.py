@@ -15,12 +15,12 @@ from typing import Any
 import pytest
 import yaml
 
-from gvm_stream import cli
+from gvm_stream.commands import cli
 from gvm_stream.config import Config, MetricsSection, derived
 from gvm_stream.config.file import load_config
-from gvm_stream.sizing.disk_needs import published_bytes
-from gvm_stream.sizing.memory_needs import copy_bytes, main_memory_bytes
-from gvm_stream.wire.keys import create_keys, load_entries, load_pair
+from gvm_stream.stream.protocol.keys import create_keys, load_entries, load_pair
+from gvm_stream.stream.sizing.disk_needs import published_bytes
+from gvm_stream.stream.sizing.memory_needs import copy_bytes, main_memory_bytes
 from tests.support import ROOT, forks
 from tests.support.described_cards import QWEN
 from tests.support.gate import VARIABLE as GATE

@@ -8,7 +8,7 @@ import signal
 
 import pytest
 
-from gvm_stream.cli import main
+from gvm_stream.commands.cli import main
 from tests.support import ROOT
 from tests.support.gate import Gate
 from tests.support.stream_processes import (

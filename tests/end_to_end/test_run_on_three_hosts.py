@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from gvm_stream.config.file import load_config
-from gvm_stream.wire.keys import create_keys
+from gvm_stream.stream.protocol.keys import create_keys
 from tests.support import forks
 from tests.support.gate import Gate
 from tests.support.namespaces import Hosts, hosts

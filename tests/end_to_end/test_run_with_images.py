@@ -12,14 +12,14 @@ from PIL import Image
 from transformers import AutoProcessor
 
 from gvm_stream.broker.main import prepare
-from gvm_stream.broker.resuming import check_resume
-from gvm_stream.cli import main
+from gvm_stream.broker.resume.allowed_changes import check_resume
+from gvm_stream.commands.cli import main
 from gvm_stream.commands.doctor.trial import trial
 from gvm_stream.config.dotted_keys import nested
 from gvm_stream.config.file import load_config
-from gvm_stream.display.report.page import render
 from gvm_stream.errors import ConfigError, DataError
-from gvm_stream.wire.keys import create_keys
+from gvm_stream.runner.display.report.page import render
+from gvm_stream.stream.protocol.keys import create_keys
 from tests.support.families import save_family
 from tests.support.gate import Gate
 from tests.support.stream_processes import TIMEOUT_S, assert_account_sums, overrides, report, started

@@ -6,7 +6,7 @@ import os
 import pytest
 
 import gvm_stream
-from gvm_stream.cli import main
+from gvm_stream.commands.cli import main
 from gvm_stream.errors import ConfigError
 from tests.support import ROOT, forks
 from tests.support.made_up_secret import ROTATED, SECRET, files_with_secret, server

@@ -7,8 +7,8 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from gvm_stream.files import checkpoint_folders
-from gvm_stream.weights.files import published_path
+from gvm_stream.common.files import checkpoint_folders
+from gvm_stream.stream.weights.checksums import published_path
 from tests.support.effort import few
 from tests.support.gate import Gate
 from tests.support.stream_processes import CONFIG, TIMEOUT_S, assert_account_sums, free_address, report, started, steady

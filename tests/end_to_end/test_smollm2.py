@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from gvm_stream.config.file import load_config
-from gvm_stream.data.prepare import load_tokenizer, prepare_prompts
+from gvm_stream.tasks.data.prepare import load_tokenizer, prepare_prompts
 from tests.support.stream_processes import ROOT, assert_account_sums, overrides, report, started
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]

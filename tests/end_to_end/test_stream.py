@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from gvm_stream.learner.checkpoint import complete_checkpoints
+from gvm_stream.learner.checkpoints.save_and_load import complete_checkpoints
 from tests.support import chaos
 from tests.support.gate import Gate
 from tests.support.stream_processes import (

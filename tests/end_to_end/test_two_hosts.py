@@ -15,14 +15,14 @@ import pytest
 import trio
 import zmq
 
+from gvm_stream.common.processes.event_loop import run_process
 from gvm_stream.config import StreamSection
 from gvm_stream.errors import GvmStreamError
-from gvm_stream.processes.event_loop import run_process
-from gvm_stream.wire.keys import create_keys
-from gvm_stream.wire.messages import Role
-from gvm_stream.wire.sockets import connect_dealer
-from gvm_stream.wire.zap import listening
-from gvm_stream.wire.zmq_trio import ZmqSocket
+from gvm_stream.stream.protocol.authentication import listening
+from gvm_stream.stream.protocol.keys import create_keys
+from gvm_stream.stream.protocol.messages import Role
+from gvm_stream.stream.protocol.sockets import connect_dealer
+from gvm_stream.stream.protocol.zmq_trio import ZmqSocket
 from tests.support.namespaces import Hosts, hosts
 
 pytestmark = pytest.mark.stream

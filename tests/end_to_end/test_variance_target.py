@@ -11,11 +11,11 @@ from rich.console import Console
 
 import gvm_stream
 from gvm_stream.broker.history.variance import SameCostHistory, pooled
-from gvm_stream.cli import main
-from gvm_stream.display import status_view, terminal, top_view
-from gvm_stream.display.allocation import summary_rows, variances
-from gvm_stream.display.report.variance import variance_charts, variance_verdicts
-from gvm_stream.wire.messages import MeasuredVariance, RelativeVariance
+from gvm_stream.commands.cli import main
+from gvm_stream.runner.display import status_view, terminal, top_view
+from gvm_stream.runner.display.allocation import summary_rows, variances
+from gvm_stream.runner.display.report.variance import variance_charts, variance_verdicts
+from gvm_stream.stream.protocol.messages import MeasuredVariance, RelativeVariance
 from tests.support import ROOT
 from tests.support import scripted_peers as peers
 from tests.support.allocator_host import scored, tell_all

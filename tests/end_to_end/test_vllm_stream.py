@@ -10,7 +10,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from gvm_stream.wire.sockets import is_loopback, parse_address
+from gvm_stream.stream.protocol.sockets import is_loopback, parse_address
 from tests.support.gate import Gate
 from tests.support.ports import reserved_port
 from tests.support.stream_processes import (

@@ -20,7 +20,7 @@ import pytest
 from gvm_stream.config import VerifierSection
 from gvm_stream.dependencies.unmatched import hide_unmatched
 from gvm_stream.verify.reward_function import row_context
-from gvm_stream.verify.rules import judge
+from gvm_stream.verify.scoring import judge
 from gvm_stream.verify.verdict import VerifyItem
 from tests.support.host_rewards import SHAPES
 

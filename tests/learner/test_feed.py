@@ -15,8 +15,8 @@ import trio
 from gvm_stream.config import StreamSection
 from gvm_stream.errors import StreamError, WireError
 from gvm_stream.learner.feed import Feed
-from gvm_stream.metrics.health import Health
-from gvm_stream.wire import messages as m
+from gvm_stream.stream.metrics.health import Health
+from gvm_stream.stream.protocol import messages as m
 from tests.support.doubles import ScriptedAllocator, local_stream, scripted_allocator
 from tests.support.wire_samples import STATS, WEIGHTS
 

@@ -16,7 +16,7 @@ from gvm_stream.config import LearnerSection
 from gvm_stream.errors import ConfigError
 from gvm_stream.learner.lora import add_adapter
 from gvm_stream.models.adapters import iter_weights, plain_name
-from gvm_stream.weights.canary import canary_logprobs
+from gvm_stream.stream.weights.canary import canary_logprobs
 from tests.support import ROOT
 from tests.support.learner_deaths import DIES_AT, EVERY, STEPS, batches, died, learner
 from tests.support.scripted_feed import ScriptedFeed

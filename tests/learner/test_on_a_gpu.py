@@ -13,13 +13,17 @@ import torch
 from safetensors.torch import load_file
 
 from gvm_stream.config.file import parse_config
-from gvm_stream.learner import checkpointing, forward_backward, gradient_noise, loop, publisher
-from gvm_stream.learner.checkpoint import complete_checkpoints
+from gvm_stream.learner import loop
+from gvm_stream.learner.checkpoints import schedule
+from gvm_stream.learner.checkpoints.save_and_load import complete_checkpoints
+from gvm_stream.learner.distributed.ranks import Ranks
 from gvm_stream.learner.model import checkpoint_layers, load_model
-from gvm_stream.learner.ranks import Ranks
-from gvm_stream.metrics import Metrics
-from gvm_stream.models import sharing, tree_attention
+from gvm_stream.learner.publishing import publisher
+from gvm_stream.learner.step import forward_backward
+from gvm_stream.learner.variance import gradient_noise
+from gvm_stream.models import prefix_sharing, tree_attention
 from gvm_stream.producers.engines.transformers.engine import TransformersEngine
+from gvm_stream.stream.metrics import Metrics
 from tests.support.emulated_cuda import emulated_cuda
 from tests.support.families import save_family
 from tests.support.scripted_feed import Killed, ScriptedFeed
@@ -71,10 +75,10 @@ def test_prefix_trees_give_the_steps_of_a_cpu(qwen, keys, monkeypatch):
 @pytest.mark.parametrize("trees", [False, True])
 def test_a_step_waits_twice_however_many_passes_it_has(qwen, trees, monkeypatch):
     """This holds for all but the few steps whose KL is measured."""
-    monkeypatch.setattr("gvm_stream.learner.optimizers.measured_lr.MeasuredRate.is_due", lambda *_: False)
+    monkeypatch.setattr("gvm_stream.learner.learning_rate.measured_lr.MeasuredRate.is_due", lambda *_: False)
     with emulated_cuda() as device:
         weight_change(qwen, trees=trees, device="cuda", dtype="bfloat16", optimizer="adamw", batches=2)
-    loading = ("learner/model.py", "models/head.py")
+    loading = ("learner/model.py", "models/lm_head.py")
     assert sum(count for line, count in device.waits.items() if not line.startswith(loading)) == 2 * 2, device.waits
 
 
@@ -85,7 +89,7 @@ def test_a_killed_learner_that_is_short_of_main_memory_publishes_the_same_files(
     model = save_family(family, tmp_path / "model")
     with emulated_cuda():
         expected = live(model, tmp_path / "whole", **keys)
-        monkeypatch.setattr(checkpointing, "available_memory", lambda: 0)
+        monkeypatch.setattr(schedule, "available_memory", lambda: 0)
         with pytest.raises(Killed):
             live(model, tmp_path / "run", dies_at=2, **keys)
         assert live(model, tmp_path / "run", start=2, **keys) == expected[2:]
@@ -122,12 +126,12 @@ def peak_bytes_of_main_memory(model, folder):
 
 @pytest.mark.parametrize(("available", "least", "most"), [(1 << 40, 14, 14.2), (0, 0.1, 3)])
 def test_bytes_of_main_memory_for_a_parameter(qwen, tmp_path, monkeypatch, available, least, most):
-    monkeypatch.setattr(checkpointing, "available_memory", lambda: available)
+    monkeypatch.setattr(schedule, "available_memory", lambda: available)
     assert least <= peak_bytes_of_main_memory(qwen, tmp_path) <= most
 
 
 def test_a_thread_that_stalls_after_a_save_holds_no_copy_during_the_next(qwen, tmp_path, monkeypatch):
-    set_result, save, began = Future.set_result, checkpointing.Saver.save, threading.Semaphore(0)
+    set_result, save, began = Future.set_result, schedule.Saver.save, threading.Semaphore(0)
 
     def stalling(future, result):
         set_result(future, result)
@@ -140,8 +144,8 @@ def test_a_thread_that_stalls_after_a_save_holds_no_copy_during_the_next(qwen, t
             began.release(2)
 
     monkeypatch.setattr(Future, "set_result", stalling)
-    monkeypatch.setattr(checkpointing.Saver, "save", saving)
-    monkeypatch.setattr(checkpointing, "available_memory", lambda: 1 << 40)
+    monkeypatch.setattr(schedule.Saver, "save", saving)
+    monkeypatch.setattr(schedule, "available_memory", lambda: 1 << 40)
     assert peak_bytes_of_main_memory(qwen, tmp_path) <= 14.2
 
 
@@ -155,7 +159,7 @@ def test_attention_keeps_a_fused_kernel_where_flash_attention_is_unavailable(qwe
         return found.weights, device.unfused_attention
 
     found, unfused = change()
-    monkeypatch.setattr(sharing, "has_flash_attention", lambda *_: True)
+    monkeypatch.setattr(prefix_sharing, "has_flash_attention", lambda *_: True)
     expected, otherwise = change()
     assert unfused == 0 < otherwise
     assert_same(found, expected, 3e-4 if dtype == "float32" else 0.05)

@@ -15,17 +15,17 @@ from gvm_stream.commands.eval_weights import as_whole_model
 from gvm_stream.config import EvalSection
 from gvm_stream.config.file import parse_config
 from gvm_stream.errors import ConfigError
-from gvm_stream.learner.best import BestModel
-from gvm_stream.learner.checkpoint import Saver
+from gvm_stream.learner.checkpoints.best_model import BestModel
+from gvm_stream.learner.checkpoints.model_card import trained_files
+from gvm_stream.learner.checkpoints.save_and_load import Saver
+from gvm_stream.learner.distributed.ranks import Ranks
 from gvm_stream.learner.lora import adapter_file, adapter_weights
 from gvm_stream.learner.model import load_and_shard
-from gvm_stream.learner.model_card import trained_files
-from gvm_stream.learner.ranks import Ranks
 from gvm_stream.models.loading import load_base, load_skeleton
 from gvm_stream.models.quantization import bytes_per_weight
 from gvm_stream.models.quantized_layers import dequantize, quantizable_layers, quantized_layers
 from gvm_stream.runner.export import export
-from gvm_stream.wire.messages import Evaluated
+from gvm_stream.stream.protocol.messages import Evaluated
 from tests.support.families import FAMILIES, VISION_FAMILIES, save_family
 from tests.support.rules import check_models
 from tests.support.tiny_models import save_tiny_model

@@ -17,8 +17,8 @@ from gvm_stream.config.file import parse_config
 from gvm_stream.estimators.advantages import ADVANTAGES
 from gvm_stream.estimators.losses import LOSSES
 from gvm_stream.learner.trainer import Trainer
-from gvm_stream.wire.messages import TrainGroup, TrainRollout
-from gvm_stream.wire.payload import CONTEXT, OBSERVED
+from gvm_stream.stream.protocol.messages import TrainGroup, TrainRollout
+from gvm_stream.stream.protocol.payload import CONTEXT, OBSERVED
 from tests.support import ROOT
 from tests.support.families import save_family
 

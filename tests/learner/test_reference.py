@@ -19,7 +19,7 @@ from gvm_stream.learner.loss import TrainingObjective
 from gvm_stream.learner.model import checkpoint_layers
 from gvm_stream.learner.trainer import Trainer
 from gvm_stream.models import logprobs as logprobs_module
-from gvm_stream.wire.messages import TrainGroup
+from gvm_stream.stream.protocol.messages import TrainGroup
 from tests.support.kl_reference import ESTIMATORS, Estimator, moved_model, ragged
 from tests.support.training import first_gradient, good_and_bad, make_config, make_model, score, train
 

@@ -8,12 +8,12 @@ import pytest
 import torch
 from msgspec.structs import replace
 
+from gvm_stream.common.reward_signal import RewardScale
 from gvm_stream.config import LearnerSection
 from gvm_stream.learner import success_replay
-from gvm_stream.learner.forward_backward import Part
+from gvm_stream.learner.step.forward_backward import Part
 from gvm_stream.learner.success_replay import SuccessReplay
 from gvm_stream.learner.trainer import Trainer
-from gvm_stream.reward_signal import RewardScale
 from gvm_stream.sample import Sample, SampleGroup
 from tests.support.training import PROMPT, bits, first_gradient, group, make_config, make_model, rollout
 

@@ -20,7 +20,7 @@ from gvm_stream.models.loading import load_base
 from gvm_stream.models.logprobs import token_grad_sq_norms
 from gvm_stream.models.packing import micro_batch
 from gvm_stream.sample import KeptTokens, Sample
-from gvm_stream.wire.kept import encode_kept
+from gvm_stream.stream.protocol.kept_tokens import encode_kept
 from tests.support import trees
 from tests.support.emulated_cuda import emulated_cuda
 from tests.support.families import save_family

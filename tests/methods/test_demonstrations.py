@@ -18,7 +18,7 @@ from gvm_stream.estimators.demonstrations import DEMONSTRATIONS, Demonstrations,
 from gvm_stream.estimators.losses import LOSSES, Gvpo, Responses
 from gvm_stream.estimators.routed import RoutedLoss
 from gvm_stream.learner.trainer import Trainer
-from gvm_stream.wire.messages import TrainGroup
+from gvm_stream.stream.protocol.messages import TrainGroup
 from tests.support.samples import token_ids
 from tests.support.train_groups import RLOO, group, int32, planned, rollout
 from tests.support.training import PROMPT, first_gradient, make_config, make_model, score, train

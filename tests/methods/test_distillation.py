@@ -19,7 +19,7 @@ from gvm_stream.learner.model import load_model
 from gvm_stream.learner.trainer import Trainer
 from gvm_stream.models.forward import response_logprobs
 from gvm_stream.models.logprobs import likeliest_tokens, token_logprobs
-from gvm_stream.wire.messages import TrainGroup, TrainRollout
+from gvm_stream.stream.protocol.messages import TrainGroup, TrainRollout
 from tests.support import ROOT
 from tests.support.packing import pack
 from tests.support.samples import sample, teacher_of

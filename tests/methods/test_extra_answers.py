@@ -27,12 +27,12 @@ from gvm_stream.learner.loss import TrainingObjective
 from gvm_stream.methods import load_methods
 from gvm_stream.methods.extra_answers import ExtraAnswersMethod
 from gvm_stream.producers.engines.base import Request
-from gvm_stream.wire import messages as m
-from gvm_stream.wire.check import open_rollouts
-from gvm_stream.wire.messages import ToAllocator
-from gvm_stream.wire.payload import pack as payload_of
-from gvm_stream.wire.payload import unpack
-from gvm_stream.wire.shared_config import shared_config_of
+from gvm_stream.stream.protocol import messages as m
+from gvm_stream.stream.protocol.messages import ToAllocator
+from gvm_stream.stream.protocol.payload import pack as payload_of
+from gvm_stream.stream.protocol.payload import unpack
+from gvm_stream.stream.protocol.rollout_check import open_rollouts
+from gvm_stream.stream.protocol.shared_config import shared_config_of
 from tests.support import ROOT, train_groups
 from tests.support.doubles import ENDLESS
 from tests.support.packing import pack

@@ -10,15 +10,15 @@ import pytest
 import torch
 from msgspec.structs import replace
 
-from gvm_stream.broker.joining import check_hello
+from gvm_stream.broker.peers.joining import check_hello
 from gvm_stream.config import LearnerSection, RunSection
 from gvm_stream.config.file import load_config
 from gvm_stream.errors import ConfigError, StreamError
 from gvm_stream.learner.trainer import Trainer
 from gvm_stream.methods import LearnerMethod, PromptMethod, load_methods
-from gvm_stream.wire.link import identity_of
-from gvm_stream.wire.messages import PROTOCOL, Hello
-from gvm_stream.wire.shared_config import shared_config_of
+from gvm_stream.stream.protocol.link import identity_of
+from gvm_stream.stream.protocol.messages import PROTOCOL, Hello
+from gvm_stream.stream.protocol.shared_config import shared_config_of
 from tests.support import ROOT
 from tests.support.training import first_gradient, good_and_bad, make_config, make_model, train
 

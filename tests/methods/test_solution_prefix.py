@@ -8,14 +8,14 @@ import msgspec
 import numpy as np
 import pytest
 
-from gvm_stream.broker.dispatcher import Dispatcher
-from gvm_stream.broker.journal import Asked, decode_entry, encode_entry
-from gvm_stream.broker.peers import Peer
-from gvm_stream.broker.spool import Changes, Saved
+from gvm_stream.broker.dispatch.dispatcher import Dispatcher
+from gvm_stream.broker.peers.leases import Peer
+from gvm_stream.broker.storage.journal import Asked, decode_entry, encode_entry
+from gvm_stream.broker.storage.spool import Changes, Saved
 from gvm_stream.config import Config, DataSection, ModelSection
 from gvm_stream.methods import load_methods
-from gvm_stream.metrics import Metrics
-from gvm_stream.wire import messages as m
+from gvm_stream.stream.metrics import Metrics
+from gvm_stream.stream.protocol import messages as m
 from tests.support.scripted_peers import config, done, prompt_set, rollout_of
 
 SOLUTION = np.arange(100, 140, dtype="<i4").tobytes()

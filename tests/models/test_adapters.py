@@ -12,19 +12,19 @@ import torch
 from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM
 
-from gvm_stream import cli
+from gvm_stream.commands import cli
 from gvm_stream.config import LearnerSection
 from gvm_stream.errors import ConfigError
-from gvm_stream.learner.checkpoint import read_trainer_state
-from gvm_stream.learner.distributed import weights_of
+from gvm_stream.learner.checkpoints.save_and_load import read_trainer_state
+from gvm_stream.learner.distributed.ranks import Ranks
+from gvm_stream.learner.distributed.sharding import weights_of
 from gvm_stream.learner.lora import add_adapter
 from gvm_stream.learner.model import load_and_shard, load_model
-from gvm_stream.learner.publisher import canary_of
-from gvm_stream.learner.ranks import Ranks
+from gvm_stream.learner.publishing.publisher import canary_of
 from gvm_stream.learner.trainer import Trainer
 from gvm_stream.models import adapters
 from gvm_stream.runner.preflight import preflight
-from gvm_stream.weights.canary import canary_logprobs, canary_tokens
+from gvm_stream.stream.weights.canary import canary_logprobs, canary_tokens
 from tests.support.families import TOKENIZER, VOCABULARY, save_family
 from tests.support.matrix.rows import Row
 from tests.support.matrix.short_run import short_config, train, train_resume_reload

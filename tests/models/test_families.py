@@ -66,7 +66,9 @@ def test_another_family_is_tried_before_a_run_and_by_the_learner(tmp_path, monke
     config = short_config(Row(), tmp_path)
     transformers.CohereForCausalLM(transformers.CohereConfig(**TEXT)).save_pretrained(tmp_path / "model")
     preflight(config)
-    monkeypatch.setattr("gvm_stream.models.head._scale_and_softcap", lambda model: (1, 0))  # a scale by an unknown key
+    monkeypatch.setattr(
+        "gvm_stream.models.lm_head._scale_and_softcap", lambda model: (1, 0)
+    )  # a scale by an unknown key
     with pytest.raises(ConfigError, match=r"CohereForCausalLM\) makes its logits by more than"):
         preflight(config)
     with pytest.raises(ModelError, match=r"CohereForCausalLM\) makes its logits by more than"):

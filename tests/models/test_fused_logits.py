@@ -15,8 +15,8 @@ from triton.runtime.interpreter import InterpretedFunction
 from triton.runtime.jit import JITFunction
 
 from gvm_stream.config.file import parse_config
-from gvm_stream.learner.fast_paths import check_fast_paths
-from gvm_stream.learner.ranks import Ranks
+from gvm_stream.learner.distributed.ranks import Ranks
+from gvm_stream.learner.fast_paths.fallback import check_fast_paths
 from gvm_stream.models import fused_logits, logprobs, switches
 from gvm_stream.models.logprobs import by_autograd, token_logprobs
 from gvm_stream.models.plain_logits import Scaling

@@ -9,8 +9,8 @@ from torch._dynamo.utils import counters
 
 from gvm_stream.config.file import load_config
 from gvm_stream.errors import ConfigError
+from gvm_stream.learner.distributed.ranks import join_ranks
 from gvm_stream.learner.model import load_and_shard
-from gvm_stream.learner.ranks import join_ranks
 from gvm_stream.models.adapters import whole
 from gvm_stream.models.forward import response_logprobs
 from gvm_stream.models.kernels import set_attention

@@ -16,8 +16,8 @@ from gvm_stream.learner.model import load_model
 from gvm_stream.models.forward import response_logprobs
 from gvm_stream.models.kernels import set_attention
 from gvm_stream.models.packing import micro_batch, padding_share
+from gvm_stream.models.prefix_sharing import hook_attention
 from gvm_stream.models.prefix_tree import PrefixTree
-from gvm_stream.models.sharing import hook_attention
 from gvm_stream.models.tree_attention import FLEX_BLOCK, TreeAttention
 from tests.support.effort import effort
 from tests.support.families import save_family

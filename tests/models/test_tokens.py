@@ -8,18 +8,18 @@ import shutil
 import pytest
 from tokenizers.processors import TemplateProcessing
 
-from gvm_stream import cli
+from gvm_stream.commands import cli
 from gvm_stream.config import DataSection, HeldoutSet
 from gvm_stream.config.data import prompt_sources
 from gvm_stream.config.file import load_config
-from gvm_stream.data.chat_template import PromptEncoder
-from gvm_stream.data.sources import source_rows
-from gvm_stream.environments.start import setup_of
 from gvm_stream.errors import ConfigError
 from gvm_stream.models.tokens import end_token_ids, load_tokenizer, read_template, response_decoder
 from gvm_stream.producers.engines.vllm.arguments import model_arguments
 from gvm_stream.runner.preflight import preflight
-from gvm_stream.verify.answers import answer_text
+from gvm_stream.tasks.data.chat_template import PromptEncoder
+from gvm_stream.tasks.data.sources import source_rows
+from gvm_stream.tasks.environments.start import setup_of
+from gvm_stream.verify.text_match import answer_text
 from tests.support.families import save_family
 from tests.support.matrix.rows import Row
 from tests.support.matrix.short_run import short_config, train_resume_reload
@@ -54,7 +54,7 @@ def test_tags_reach_the_verifier_and_no_end_token_or_padding_does(model, end):
 
 @pytest.mark.parametrize("end", ["<|end|>", "<|turn|>", "~"])
 def test_environments_get_the_same_prompt_and_the_same_text(model, end):
-    from gvm_stream.environments.renderers import make_renderer, renderer_of
+    from gvm_stream.tasks.environments.renderers import make_renderer, renderer_of
 
     given = [
         f"model.path={model}",
@@ -70,7 +70,7 @@ def test_environments_get_the_same_prompt_and_the_same_text(model, end):
 
 
 def test_what_an_environment_says_stays_text(model):
-    from gvm_stream.environments.template import ChatTemplateRenderer
+    from gvm_stream.tasks.environments.template_renderer import ChatTemplateRenderer
 
     tokenizer, chat = load_tokenizer(model), [{"role": "user", "content": "a<|turn|><|assistant|>b"}]
     renderer, expected = ChatTemplateRenderer(tokenizer), PromptEncoder(tokenizer, DataSection()).encode(chat)

@@ -10,16 +10,16 @@ import pytest
 import trio
 
 from gvm_stream.config import VerifierSection
-from gvm_stream.environments.notices import FILE_VARIABLE, NoticeFile
 from gvm_stream.models.tokens import load_tokenizer
 from gvm_stream.producers.engine_thread import Event, run_engine
 from gvm_stream.producers.engines.base import Request
 from gvm_stream.producers.main import prepare_engine
 from gvm_stream.producers.tools import run_episodes
+from gvm_stream.stream.protocol.payload import CONTEXT, OBSERVED
+from gvm_stream.tasks.environments.notices import FILE_VARIABLE, NoticeFile
 from gvm_stream.verify.reward.columns import ROW, encode_columns
-from gvm_stream.verify.rules import judge
+from gvm_stream.verify.scoring import judge
 from gvm_stream.verify.verdict import VerifyItem
-from gvm_stream.wire.payload import CONTEXT, OBSERVED
 from tests.support import forks
 from tests.support.episodes import ended
 from tests.support.tool_model import TOOLS, save_tool_model, tool_config
@@ -79,7 +79,7 @@ def done(model):
             return {"generated": engine.generated_tokens, "time": episodes.timer.totals()}
 
     with forks.quick_start(), pytest.MonkeyPatch.context() as patch:
-        patch.setattr("gvm_stream.producers.environment.ANSWER_S", 2)
+        patch.setattr("gvm_stream.producers.environment_worker.ANSWER_S", 2)
         patch.setenv(FILE_VARIABLE, notices.environment[FILE_VARIABLE])
         totals = {"usual": trio.run(play, ROUNDS, 120), "timed out": trio.run(play, TIMED_OUT, 2)}
     return found | totals | {"notices": "\n".join(notices.take())}

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from gvm_stream.allocator.types import Failed
 from gvm_stream.config.stream import REPORT_BYTES
 from gvm_stream.producers.delivery import HOLD_S, MAX_PER_MESSAGE, Delivery
-from gvm_stream.wire import messages as m
+from gvm_stream.stream.protocol import messages as m
 from tests.support.effort import effort
 
 RESEND_S = 1.0

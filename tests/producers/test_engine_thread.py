@@ -21,7 +21,7 @@ from gvm_stream.producers.engine_thread import (
     run_engine,
 )
 from gvm_stream.producers.engines.base import Completion, Engine, Request
-from gvm_stream.wire.messages import Canary
+from gvm_stream.stream.protocol.messages import Canary
 from tests.support.doubles import ENDLESS, ScriptedEngine
 
 Events = trio.MemoryReceiveChannel[Event]

@@ -10,10 +10,10 @@ from gvm_stream.config import Config
 from gvm_stream.errors import DataError
 from gvm_stream.models.forward import response_logprobs
 from gvm_stream.producers.engines.base import Completion
+from gvm_stream.stream.protocol.messages import TrainGroup, TrainRollout
+from gvm_stream.stream.protocol.payload import CONTEXT, OBSERVED
+from gvm_stream.stream.weights.causal_lm import load_causal_lm
 from gvm_stream.verify.verdict import VerdictScored, VerdictUnscorable
-from gvm_stream.weights.causal_lm import load_causal_lm
-from gvm_stream.wire.messages import TrainGroup, TrainRollout
-from gvm_stream.wire.payload import CONTEXT, OBSERVED
 from tests.support.episodes import configured, ended, environments, request
 from tests.support.packing import pack
 from tests.support.tool_model import save_tool_model

@@ -19,9 +19,9 @@ from gvm_stream.errors import ModelError, WeightsError
 from gvm_stream.producers import engine_thread
 from gvm_stream.producers.engines.base import EngineLoad
 from gvm_stream.producers.weight_updates import LOAD_ATTEMPTS, TOLERANCE
+from gvm_stream.stream.protocol import messages as m
+from gvm_stream.stream.protocol.payload import unpack
 from gvm_stream.verify.outages import watch
-from gvm_stream.wire import messages as m
-from gvm_stream.wire.payload import unpack
 from tests.support.doubles import (
     ENDLESS,
     IMPOSSIBLE,
@@ -285,7 +285,9 @@ async def test_loads_that_keep_failing_end_the_producer_with_the_reason(
     tmp_path: Path, cause: str, monkeypatch
 ) -> None:
     async with staged(tmp_path, heartbeat_s=0.02) as stage:
-        monkeypatch.setattr("gvm_stream.weights.files.WeightsGone", WeightsError)  # for which it would wait longer
+        monkeypatch.setattr(
+            "gvm_stream.stream.weights.checksums.WeightsGone", WeightsError
+        )  # for which it would wait longer
         await stage.join(stage.weights(0))
         await stage.asked(version=0)
         stage.engine.unloadable = {1}

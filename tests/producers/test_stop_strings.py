@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from gvm_stream.api.arguments import Findings
-from gvm_stream.api.grpo import stop_keys
+from gvm_stream.api.trl_config import stop_keys
 from gvm_stream.config.file import parse_config
 from gvm_stream.errors import ConfigError
 from gvm_stream.producers.engines.base import Request

@@ -14,7 +14,7 @@ from gvm_stream.producers.engine_thread import Event, run_engine
 from gvm_stream.producers.engines.base import Request
 from gvm_stream.producers.main import prepare_engine
 from gvm_stream.producers.tools import run_episodes
-from gvm_stream.wire.payload import OBSERVED
+from gvm_stream.stream.protocol.payload import OBSERVED
 from tests.support import forks
 from tests.support.characters import END, USER, characters
 from tests.support.episodes import ended

@@ -5,8 +5,8 @@ import trio
 
 from gvm_stream.config import StreamSection
 from gvm_stream.errors import ModelError, WeightsError, WeightsGone
-from gvm_stream.metrics.health import PATIENCE_S
 from gvm_stream.producers.weight_updates import WeightUpdates
+from gvm_stream.stream.metrics.health import PATIENCE_S
 
 
 @pytest.mark.parametrize(("active_s", "testing", "waited_s"), [(0, False, 0), (900, False, 900), (0, True, PATIENCE_S)])

@@ -13,12 +13,12 @@ from peft import PeftModel
 from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM, AutoTokenizer, GenerationConfig
 
-from gvm_stream.cli import main
+from gvm_stream.commands.cli import main
 from gvm_stream.config.file import written
-from gvm_stream.data.prompts import Prompt, PromptSet
-from gvm_stream.data.store import save_prompt_set
-from gvm_stream.learner.checkpoint import complete_checkpoints
-from gvm_stream.models.rounding import rounded
+from gvm_stream.learner.checkpoints.save_and_load import complete_checkpoints
+from gvm_stream.models.stochastic_rounding import rounded
+from gvm_stream.tasks.data.prompt_store import save_prompt_set
+from gvm_stream.tasks.data.prompts import Prompt, PromptSet
 from tests.support import ROOT
 from tests.support.families import TOKENIZER
 from tests.support.matrix.rows import Row

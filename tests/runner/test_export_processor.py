@@ -9,12 +9,12 @@ from transformers.utils import is_torchvision_available
 
 from gvm_stream.config.dotted_keys import nested
 from gvm_stream.config.file import parse_config
-from gvm_stream.data.prompts import Prompt, PromptSet
-from gvm_stream.data.store import save_prompt_set
-from gvm_stream.learner.model_card import trained_files
-from gvm_stream.models.description import write_description
+from gvm_stream.learner.checkpoints.model_card import trained_files
 from gvm_stream.models.files import RECORD
+from gvm_stream.models.folder_files import write_description
 from gvm_stream.models.vision.processor import PromptImages, load_processor
+from gvm_stream.tasks.data.prompt_store import save_prompt_set
+from gvm_stream.tasks.data.prompts import Prompt, PromptSet
 from tests.support.families import save_family
 from tests.support.vision import picture
 

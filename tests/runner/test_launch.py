@@ -10,10 +10,10 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import torch.distributed as dist
 
-from gvm_stream.cli import main
+from gvm_stream.commands.cli import main
 from gvm_stream.config.file import load_config
 from gvm_stream.errors import ConfigError
-from gvm_stream.learner.ranks import _attempt
+from gvm_stream.learner.distributed.ranks import _attempt
 from gvm_stream.runner.launch import ranks_to_start
 from tests.support import forks
 from tests.support.effort import effort
@@ -129,7 +129,7 @@ def test_a_rank_that_hangs_after_the_death_of_another_is_ended(tmp_path):
     """As inside NCCL, which does not notice it."""
     (tmp_path / "hang.py").write_text(
         "import os, signal, threading\n"
-        "from gvm_stream.learner import ranks\n"
+        "from gvm_stream.learner.distributed import ranks\n"
         "ranks.STUCK_S = 0.2\n"
         "signal.signal(signal.SIGTERM, signal.SIG_IGN)\n"
         "with ranks.join_ranks('cpu') as joined:\n"

@@ -4,8 +4,8 @@ import gc
 
 import pytest
 
-from gvm_stream.api import grpo, model_objects, trl_notes
-from gvm_stream.data import groups
+from gvm_stream.api import model_objects, trl_config, trl_notes
+from gvm_stream.tasks.data import judged_groups
 from tests.support.effort import effort
 from tests.support.trl_comparison.compare import compare
 from tests.support.trl_comparison.environments import EnvironmentScript
@@ -64,9 +64,9 @@ def test_episodes_of_an_environment_factory_are_those_of_trl(models, traits, sai
 @pytest.mark.parametrize(
     ("trait", "fault", "quantity"),
     [
-        ("blocks", (groups, "always_whole_groups", lambda _: False), "rewards"),
+        ("blocks", (judged_groups, "always_whole_groups", lambda _: False), "rewards"),
         ("yarn", (model_objects, "model_settings", lambda _: {}), "gradient"),
-        ("tiny", (grpo, "STD_EPSILON", 1e-6), "advantages"),
+        ("tiny", (trl_config, "STD_EPSILON", 1e-6), "advantages"),
         ("weight_decay", (trl_notes, "_of_training", lambda *_: {}), "weight decay of embeddings"),
     ],
 )

@@ -21,10 +21,10 @@ from typing import Any
 import msgspec
 import trio
 
+from gvm_stream.common.forks.client import Started
 from gvm_stream.config import Config
 from gvm_stream.config.file import load_config
 from gvm_stream.errors import StreamError
-from gvm_stream.forks.client import Started
 from tests.support.forks import forked
 from tests.support.gate import VARIABLE, Gate
 from tests.support.stream_processes import ROOT, free_address

@@ -6,7 +6,7 @@ import numpy as np
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, processors
 from transformers import PreTrainedTokenizerFast
 
-from gvm_stream.data.prompts import Prompt
+from gvm_stream.tasks.data.prompts import Prompt
 
 SPECIAL = ["<pad>", "<s>", "<end>", "<user>", "<assistant>", "<system>"]
 TEMPLATE = (

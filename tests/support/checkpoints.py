@@ -10,9 +10,9 @@ from tokenizers import Tokenizer
 from tokenizers.models import WordLevel
 from transformers import PreTrainedModel, PreTrainedTokenizerFast
 
-from gvm_stream.learner.checkpoint import Saver, complete_checkpoints
-from gvm_stream.learner.ranks import Ranks
-from gvm_stream.models.description import original_files
+from gvm_stream.learner.checkpoints.save_and_load import Saver, complete_checkpoints
+from gvm_stream.learner.distributed.ranks import Ranks
+from gvm_stream.models.folder_files import original_files
 
 
 @pytest.fixture(scope="module")

@@ -1,6 +1,6 @@
 """Prompts prepared from rows of programming tasks."""
 
-from gvm_stream.data.prepare import load_tokenizer, prepare_prompts
+from gvm_stream.tasks.data.prepare import load_tokenizer, prepare_prompts
 from tests.support.init_command import MODEL
 
 

@@ -13,15 +13,15 @@ import time
 from contextlib import closing
 from pathlib import Path
 
+from gvm_stream.common.files import write_atomically
+from gvm_stream.common.processes.logs import set_up_logging
 from gvm_stream.config import Config
 from gvm_stream.config.file import load_config
-from gvm_stream.files import write_atomically
 from gvm_stream.learner.feed import Feed
-from gvm_stream.metrics.health import Health
-from gvm_stream.processes.logs import set_up_logging
-from gvm_stream.weights.files import checksum
-from gvm_stream.wire import messages as m
-from gvm_stream.wire.shared_config import shared_config_of
+from gvm_stream.stream.metrics.health import Health
+from gvm_stream.stream.protocol import messages as m
+from gvm_stream.stream.protocol.shared_config import shared_config_of
+from gvm_stream.stream.weights.checksums import checksum
 
 log = logging.getLogger(__name__)
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from gvm_stream.metrics import TABLE
-from gvm_stream.metrics.table import Spec
+from gvm_stream.stream.metrics import TABLE
+from gvm_stream.stream.metrics.table import Spec
 from ops.dashboards.queries import selectors
 
 EXPOSED: dict[str, Spec] = {

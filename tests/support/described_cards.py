@@ -10,16 +10,16 @@ import re
 from contextlib import ExitStack, contextmanager
 from unittest.mock import patch
 
+from gvm_stream.common.gpu_info import Gpu
 from gvm_stream.errors import ConfigError
-from gvm_stream.gpu_info import Gpu
 from gvm_stream.runner.gpus import placement
 from gvm_stream.runner.setup import gpu_settings
 from gvm_stream.runner.setup.adapters import decide_updates
 from gvm_stream.runner.setup.draft import Draft
 from gvm_stream.runner.setup.pace import decide_pace
 from gvm_stream.runner.setup.training import decide_training
-from gvm_stream.sizing.memory_needs import Shape
-from gvm_stream.sizing.weights_folder import SharedMemory
+from gvm_stream.stream.sizing.memory_needs import Shape
+from gvm_stream.stream.sizing.weights_folder import SharedMemory
 from tests.support import ROOT
 
 CARDS = {

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from gvm_stream.broker.dispatcher import Dispatcher
-from gvm_stream.broker.peers import Peer
-from gvm_stream.broker.spool import Changes, MemorySpool
+from gvm_stream.broker.dispatch.dispatcher import Dispatcher
+from gvm_stream.broker.peers.leases import Peer
+from gvm_stream.broker.storage.spool import Changes, MemorySpool
 from gvm_stream.config import Config
-from gvm_stream.data.prompts import PromptSet
-from gvm_stream.metrics import Metrics
-from gvm_stream.wire import messages as m
-from gvm_stream.wire.payload import fill, frames_of, rollout_ids_of
+from gvm_stream.stream.metrics import Metrics
+from gvm_stream.stream.protocol import messages as m
+from gvm_stream.stream.protocol.payload import fill, frames_of, rollout_ids_of
+from gvm_stream.tasks.data.prompts import PromptSet
 from tests.support.scripted_peers import prompt_set, rollout_of
 
 

@@ -14,9 +14,9 @@ import pytest
 from gvm_stream.config import StreamSection
 from gvm_stream.errors import WeightsError
 from gvm_stream.producers.engines.base import Completion, EngineLoad, Float32, Int32, Request
-from gvm_stream.wire.codec import decode_to_allocator, encode
-from gvm_stream.wire.messages import Heartbeat, ToAllocator, ToPeer
-from gvm_stream.wire.zmq_trio import ZmqSocket
+from gvm_stream.stream.protocol.codec import decode_to_allocator, encode
+from gvm_stream.stream.protocol.messages import Heartbeat, ToAllocator, ToPeer
+from gvm_stream.stream.protocol.zmq_trio import ZmqSocket
 from tests.support.routers import router
 from tests.support.stream_processes import free_address
 

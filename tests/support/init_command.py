@@ -2,7 +2,7 @@
 
 import csv
 
-from gvm_stream import cli
+from gvm_stream.commands import cli
 from tests.support import ROOT
 
 MODEL = ROOT / "examples" / "arithmetic" / "model"

@@ -12,10 +12,10 @@ from torch.distributed.tensor import DTensor
 from transformers import LlamaForCausalLM
 
 from gvm_stream.config import LearnerSection, ModelSection
-from gvm_stream.learner.distributed import shard
-from gvm_stream.learner.ranks import Ranks
+from gvm_stream.learner.distributed.ranks import Ranks
+from gvm_stream.learner.distributed.sharding import shard
 from gvm_stream.learner.trainer import Trainer
-from gvm_stream.wire.messages import TrainGroup
+from gvm_stream.stream.protocol.messages import TrainGroup
 from tests.support.training import group, make_config, make_model, rollout
 
 Estimator = Literal["k1", "k2", "k3"]

@@ -8,12 +8,12 @@ import pytest
 import torch
 
 from gvm_stream.config import Config, DataSection, LearnerSection, MetricsSection, ModelSection, RunSection
-from gvm_stream.learner.checkpoint import complete_checkpoints
+from gvm_stream.learner.checkpoints.save_and_load import complete_checkpoints
+from gvm_stream.learner.distributed.ranks import Ranks
 from gvm_stream.learner.loop import Learner
 from gvm_stream.learner.main import history
-from gvm_stream.learner.ranks import Ranks
-from gvm_stream.metrics import Metrics
-from gvm_stream.wire.messages import TrainGroup
+from gvm_stream.stream.metrics import Metrics
+from gvm_stream.stream.protocol.messages import TrainGroup
 from tests.support import training as small
 from tests.support.scripted_feed import Killed, ScriptedFeed
 from tests.support.stream_processes import ROOT

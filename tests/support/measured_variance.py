@@ -10,11 +10,11 @@ import torch
 from msgspec.structs import replace
 
 from gvm_stream.config import AllocationSection, LearnerSection
-from gvm_stream.learner.distributed import shard
+from gvm_stream.learner.distributed.ranks import Ranks
+from gvm_stream.learner.distributed.sharding import shard
 from gvm_stream.learner.lora import add_adapter
-from gvm_stream.learner.measured_variance import TimeBudget
-from gvm_stream.learner.ranks import Ranks
 from gvm_stream.learner.trainer import Trainer
+from gvm_stream.learner.variance.measured_variance import TimeBudget
 from tests.support.training import PROMPT, make_config, make_model, train, varied_groups
 
 

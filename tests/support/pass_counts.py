@@ -13,9 +13,9 @@ import numpy as np
 from msgspec.structs import replace
 
 from gvm_stream.config import AllocationSection, LearnerSection
-from gvm_stream.learner.batch_plan import BatchPlan
-from gvm_stream.learner.mini_batches import MiniBatch, parts_to_measure
-from gvm_stream.learner.passes import PassPlanner
+from gvm_stream.learner.step.batch_plan import BatchPlan
+from gvm_stream.learner.step.micro_batches import PassPlanner
+from gvm_stream.learner.step.mini_batches import MiniBatch, parts_to_measure
 from gvm_stream.sample import Sample, SampleGroup
 
 GROUP, PROMPT, MAX_TOKENS, LIMIT = 8, 100, 3072, 16_384

@@ -14,9 +14,9 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
+from gvm_stream.common.forks.client import Started
 from gvm_stream.config import step_budget
 from gvm_stream.config.file import load_config
-from gvm_stream.forks.client import Started
 from tests.support import stream_processes as processes
 
 

@@ -6,9 +6,9 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from gvm_stream.config import StreamSection
-from gvm_stream.wire.keys import Server
-from gvm_stream.wire.zap import listening
-from gvm_stream.wire.zmq_trio import ZmqSocket
+from gvm_stream.stream.protocol.authentication import listening
+from gvm_stream.stream.protocol.keys import Server
+from gvm_stream.stream.protocol.zmq_trio import ZmqSocket
 
 
 @asynccontextmanager

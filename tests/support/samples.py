@@ -7,10 +7,10 @@ import torch
 from msgspec.structs import replace
 
 from gvm_stream.config import Config
-from gvm_stream.learner.forward_backward import ForwardBackward
+from gvm_stream.learner.distributed.ranks import Ranks
 from gvm_stream.learner.loss import TrainingObjective
 from gvm_stream.learner.model import load_and_shard
-from gvm_stream.learner.ranks import Ranks
+from gvm_stream.learner.step.forward_backward import ForwardBackward
 from gvm_stream.methods import load_methods
 from gvm_stream.sample import Sample
 

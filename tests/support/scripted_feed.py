@@ -5,9 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 
-from gvm_stream.learner.distributed import SharedFeed
-from gvm_stream.learner.ranks import Ranks
-from gvm_stream.wire.messages import Batch, Checkpointed, Published, StepDone, Stop, ToAllocator, TrainGroup, Welcome
+from gvm_stream.learner.distributed.ranks import Ranks
+from gvm_stream.learner.distributed.sharding import SharedFeed
+from gvm_stream.stream.protocol.messages import (
+    Batch,
+    Checkpointed,
+    Published,
+    StepDone,
+    Stop,
+    ToAllocator,
+    TrainGroup,
+    Welcome,
+)
 
 
 class Killed(BaseException):

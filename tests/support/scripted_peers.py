@@ -15,8 +15,8 @@ import numpy as np
 from gvm_stream.allocator import Cancelled, Scored
 from gvm_stream.allocator.types import Failed, Unscorable
 from gvm_stream.broker.broker import Broker
-from gvm_stream.broker.payload_files import PayloadBytes
-from gvm_stream.broker.spool import Changes, MemorySpool, Saved, SpoolWrite
+from gvm_stream.broker.storage.payload_files import PayloadBytes
+from gvm_stream.broker.storage.spool import Changes, MemorySpool, Saved, SpoolWrite
 from gvm_stream.config import (
     AllocationSection,
     Config,
@@ -27,11 +27,11 @@ from gvm_stream.config import (
     RunSection,
     StreamSection,
 )
-from gvm_stream.data.prompts import Prompt, PromptSet
-from gvm_stream.metrics import Metrics
-from gvm_stream.wire import messages as m
-from gvm_stream.wire.link import identity_of
-from gvm_stream.wire.payload import fill, frames_of, pack, rollout_ids_of
+from gvm_stream.stream.metrics import Metrics
+from gvm_stream.stream.protocol import messages as m
+from gvm_stream.stream.protocol.link import identity_of
+from gvm_stream.stream.protocol.payload import fill, frames_of, pack, rollout_ids_of
+from gvm_stream.tasks.data.prompts import Prompt, PromptSet
 
 T = TypeVar("T", bound=m.Message)
 

@@ -14,9 +14,9 @@ from typing import Any
 import msgspec
 import numpy as np
 
+from gvm_stream.common.processes.logs import set_up_logging
 from gvm_stream.config import Config
 from gvm_stream.config.file import load_config
-from gvm_stream.processes.logs import set_up_logging
 from gvm_stream.producers import main as producer
 from gvm_stream.producers.engines.base import Completion, Engine, EngineLoad, Float32, Int32, Request
 

@@ -11,6 +11,7 @@ from pathlib import Path
 import numpy as np
 import trio
 
+from gvm_stream.common.processes.event_loop import leaf_error
 from gvm_stream.config import (
     Config,
     DataSection,
@@ -22,18 +23,17 @@ from gvm_stream.config import (
     VerifierSection,
 )
 from gvm_stream.errors import GvmStreamError
-from gvm_stream.metrics import Metrics
-from gvm_stream.metrics.health import Health
-from gvm_stream.processes.event_loop import leaf_error
 from gvm_stream.producers.engine_thread import Event, run_engine
 from gvm_stream.producers.main import relayed
 from gvm_stream.producers.session import Session
+from gvm_stream.stream.metrics import Metrics
+from gvm_stream.stream.metrics.health import Health
+from gvm_stream.stream.protocol import messages as m
+from gvm_stream.stream.protocol.link import open_link
+from gvm_stream.stream.protocol.rollout_check import open_rollouts
+from gvm_stream.stream.weights.checksums import checksum
+from gvm_stream.stream.weights.source import weights_source
 from gvm_stream.verify.pool import VerifierPool
-from gvm_stream.weights.files import checksum
-from gvm_stream.weights.source import weights_source
-from gvm_stream.wire import messages as m
-from gvm_stream.wire.check import open_rollouts
-from gvm_stream.wire.link import open_link
 from tests.support.doubles import (
     ScriptedAllocator,
     ScriptedEngine,

@@ -17,7 +17,7 @@ from vllm.distributed import model_parallel_is_initialized  # noqa: E402
 
 from gvm_stream.producers.engines.vllm.engine import VllmEngine  # noqa: E402
 from gvm_stream.producers.engines.vllm.engine import start_vllm as start_vllm  # noqa: E402
-from gvm_stream.weights.causal_lm import expected_shapes  # noqa: E402
+from gvm_stream.stream.weights.causal_lm import expected_shapes  # noqa: E402
 from tests.support.asynchronous_vllm import scheduling_as_on_a_gpu  # noqa: E402
 
 SLOTS = 200

@@ -5,10 +5,10 @@ import math
 import numpy as np
 
 from gvm_stream.config import LearnerSection
-from gvm_stream.learner.optimizers.lr_bounds import rate_bounds
-from gvm_stream.learner.optimizers.lr_warning import TOTAL_SHARE, RateWarning
-from gvm_stream.learner.optimizers.measured_lr import MeasuredRate, Movement
-from gvm_stream.learner.optimizers.target_kl import SMALL_MODEL, BatchShape
+from gvm_stream.learner.learning_rate.lr_bounds import rate_bounds
+from gvm_stream.learner.learning_rate.lr_warning import TOTAL_SHARE, RateWarning
+from gvm_stream.learner.learning_rate.measured_lr import MeasuredRate, Movement
+from gvm_stream.learner.learning_rate.target_kl import SMALL_MODEL, BatchShape
 
 ROLLOUTS, BATCHES, ENTROPY = 64, 100, 0.5
 

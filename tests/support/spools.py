@@ -6,8 +6,8 @@ import contextlib
 from collections.abc import Iterator
 from pathlib import Path
 
-from gvm_stream.broker.spool import Changes, Spool
-from gvm_stream.broker.sqlite_spool import SqliteSpool
+from gvm_stream.broker.storage.spool import Changes, Spool
+from gvm_stream.broker.storage.sqlite_spool import SqliteSpool
 
 MIB = 2**20
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from gvm_stream.wire.messages import NoiseStats, PeerStatus, Status, StepStats, Wait
+from gvm_stream.stream.protocol.messages import NoiseStats, PeerStatus, Status, StepStats, Wait
 
 NOISE = NoiseStats(variance=0.005, standard_error=0.0014, signal=0.00043, tokens=5771, allocated=30.7, shadow=19.2)
 STATS = StepStats(

@@ -18,10 +18,10 @@ from typing import Any
 
 import trio
 
+from gvm_stream.common.forks.client import Started
 from gvm_stream.config.file import load_config
-from gvm_stream.forks.client import Started
-from gvm_stream.wire.link import open_link
-from gvm_stream.wire.messages import Status
+from gvm_stream.stream.protocol.link import open_link
+from gvm_stream.stream.protocol.messages import Status
 from tests.support import ROOT, gate
 from tests.support.forks import descendants, forked, kill
 from tests.support.ports import reserved_port

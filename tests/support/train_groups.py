@@ -7,11 +7,11 @@ import numpy as np
 from gvm_stream.config import Config, DataSection, LearnerSection, ModelSection, SamplingSection
 from gvm_stream.estimators.advantages import Rloo
 from gvm_stream.estimators.losses import PolicyGradient
-from gvm_stream.learner.batch_plan import plan_batch
 from gvm_stream.learner.loss import TrainingObjective
+from gvm_stream.learner.step.batch_plan import plan_batch
 from gvm_stream.methods import Methods
-from gvm_stream.wire.messages import TrainGroup, TrainRollout
-from gvm_stream.wire.samples import decode_group
+from gvm_stream.stream.protocol.messages import TrainGroup, TrainRollout
+from gvm_stream.stream.protocol.samples import decode_group
 
 RLOO = TrainingObjective(Rloo(), PolicyGradient(), "seq_sum", delta_l_power=1.0, max_tokens=100)
 

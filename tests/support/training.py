@@ -13,7 +13,7 @@ from transformers import LlamaConfig, LlamaForCausalLM
 from gvm_stream.allocator.coefficients import rloo
 from gvm_stream.config import AllocationSection, Config, DataSection, LearnerSection, ModelSection, SamplingSection
 from gvm_stream.learner.trainer import StepResult, Trainer
-from gvm_stream.wire.messages import TrainGroup, TrainRollout
+from gvm_stream.stream.protocol.messages import TrainGroup, TrainRollout
 
 PROMPT = [1, 2, 3]
 

@@ -16,16 +16,16 @@ from msgspec.structs import replace
 from gvm_stream.config.file import parse_config
 from gvm_stream.estimators.advantages import ADVANTAGES
 from gvm_stream.estimators.losses import LOSSES
-from gvm_stream.images.store import IMAGES, ImageStore
+from gvm_stream.learner.distributed.ranks import Ranks
 from gvm_stream.learner.model import load_and_shard
-from gvm_stream.learner.ranks import Ranks
+from gvm_stream.learner.step.prefix_tree_costs import TreeCosts
 from gvm_stream.learner.trainer import Trainer
-from gvm_stream.learner.tree_costs import TreeCosts
 from gvm_stream.models.adapters import whole
 from gvm_stream.models.tree_attention import BLOCK
 from gvm_stream.models.vision.hooks import vision_of
-from gvm_stream.wire.messages import TrainGroup, TrainRollout
-from gvm_stream.wire.payload import CONTEXT, OBSERVED
+from gvm_stream.stream.protocol.messages import TrainGroup, TrainRollout
+from gvm_stream.stream.protocol.payload import CONTEXT, OBSERVED
+from gvm_stream.tasks.images.store import IMAGES, ImageStore
 from tests.support.effort import effort
 from tests.support.vision import picture, png
 
@@ -151,11 +151,13 @@ def weight_change(
         return torch.cat([whole(one.detach()).flatten().double() for one in model.parameters() if one.requires_grad])
 
     before = weights()
-    with nullcontext() if trees else patch("gvm_stream.learner.forward_backward.why_rows", return_value="asked for"):
+    with (
+        nullcontext() if trees else patch("gvm_stream.learner.step.forward_backward.why_rows", return_value="asked for")
+    ):
         trainer = Trainer(config, model, ranks)
     if (planner := trainer._gradient.planner).trees:
         trainer._gradient.planner = dataclasses.replace(planner, trees=FREE_ATTENTION)
-    with patch.dict(BLOCK, cpu=block), patch("gvm_stream.learner.mini_batches.BY_PREFIX", 0):
+    with patch.dict(BLOCK, cpu=block), patch("gvm_stream.learner.step.mini_batches.BY_PREFIX", 0):
         for step in range(batches):
             groups = sharing_groups(2 * seed + step, turns=turns)
             groups = [_with_image(group, model, folder) if group.group in images else group for group in groups]

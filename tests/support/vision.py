@@ -11,9 +11,9 @@ import torch
 import transformers
 from PIL import Image
 
-from gvm_stream.images.store import ImageStore
 from gvm_stream.models.vision.encoder import encoder_modules
 from gvm_stream.models.vision.processor import PromptImages
+from gvm_stream.tasks.images.store import ImageStore
 
 FIRST = 102
 """Id of the first token that is added to those of the arithmetic example."""

@@ -15,9 +15,9 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from gvm_stream.forks.client import Started
+from gvm_stream.common.forks.client import Started
 from gvm_stream.producers.engines.vllm.server_engine import VllmServerEngine
-from gvm_stream.weights.causal_lm import expected_shapes
+from gvm_stream.stream.weights.causal_lm import expected_shapes
 from tests.support.forks import forked
 from tests.support.stream_processes import free_address
 from tests.support.tiny_models import VOCABULARY

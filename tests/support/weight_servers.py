@@ -20,7 +20,7 @@ CONTENT = np.random.default_rng(0).bytes(SIZE)
 
 def start(folder: Path, address: str, keys: str = "") -> subprocess.Popen[str]:
     section = msgspec.json.encode(StreamSection(weights_address=address, keys=keys)).decode()
-    command = [sys.executable, "-m", "gvm_stream.weights.server", str(folder), section]
+    command = [sys.executable, "-m", "gvm_stream.stream.weights.server", str(folder), section]
     return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
 
 

@@ -23,23 +23,23 @@ import trio
 
 from gvm_stream.config import Config
 from gvm_stream.config.file import load_config
-from gvm_stream.weights import transfer_times
-from gvm_stream.weights.source import weights_source
-from gvm_stream.wire.keys import create_keys
-from gvm_stream.wire.messages import TrainGroup, TrainRollout, WeightsInfo
+from gvm_stream.stream.protocol.keys import create_keys
+from gvm_stream.stream.protocol.messages import TrainGroup, TrainRollout, WeightsInfo
+from gvm_stream.stream.weights import transfer_times
+from gvm_stream.stream.weights.source import weights_source
 from tests.support.namespaces import Hosts, hosts
 
 
 def versions(config: Config, folder: Path) -> Iterator[WeightsInfo]:
     """Yield the announcements of the first weights, and of those after each batch."""
     from gvm_stream.commands.eval import generate
-    from gvm_stream.data.prepare import prepare_prompts
+    from gvm_stream.learner.distributed.ranks import Ranks
     from gvm_stream.learner.model import load_and_shard
-    from gvm_stream.learner.publisher import Publisher
-    from gvm_stream.learner.ranks import Ranks
+    from gvm_stream.learner.publishing.publisher import Publisher
     from gvm_stream.learner.trainer import Trainer
     from gvm_stream.models.tokens import end_token_ids, load_tokenizer
     from gvm_stream.producers.main import prepare_engine
+    from gvm_stream.tasks.data.prepare import prepare_prompts
     from tests.support.scripted_feed import ScriptedFeed
 
     make_engine, decode = prepare_engine(config, "benchmark")
@@ -118,7 +118,9 @@ def measure(path: Path, overrides: Sequence[str], host_count: int, receivers: in
             f"stream.weights_address=tcp://{network.address('learner')}:5711",
         ]
         config, folder = load_config(path, given), Path(work, "weights")
-        server = start("learner", "gvm_stream.weights.server", str(folder), msgspec.json.encode(config.stream).decode())
+        server = start(
+            "learner", "gvm_stream.stream.weights.server", str(folder), msgspec.json.encode(config.stream).decode()
+        )
         assert server.stdout.readline() == "ready\n"
         processes = [
             start(name, __spec__.name, str(path), *given, f"producer.weights_cache={work}/{name}")

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from gvm_stream.allocator.types import Cancelled, Failed, Scored, Unscorable
-from gvm_stream.wire import messages as m
-from gvm_stream.wire import weight_messages as w
-from gvm_stream.wire.payload import pack
+from gvm_stream.stream.protocol import messages as m
+from gvm_stream.stream.protocol import weight_messages as w
+from gvm_stream.stream.protocol.payload import pack
 
 WEIGHTS = m.WeightsInfo(
     version=7,

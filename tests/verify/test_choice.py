@@ -7,10 +7,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gvm_stream.config import MathSection, VerifierSection
-from gvm_stream.verify.answers import UnreadableGold
 from gvm_stream.verify.choice import _only_letter, read_choice_gold
 from gvm_stream.verify.extraction.extract import LETTER, extract
-from gvm_stream.verify.rules import judge
+from gvm_stream.verify.scoring import judge
+from gvm_stream.verify.text_match import UnreadableGold
 from gvm_stream.verify.verdict import VerdictScored, VerifyItem
 
 

@@ -10,8 +10,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from gvm_stream.config import MathSection
-from gvm_stream.verify.answers import UnreadableGold
 from gvm_stream.verify.math.compare import compare, readable_gold
+from gvm_stream.verify.text_match import UnreadableGold
 
 OPTIONS = MathSection()
 

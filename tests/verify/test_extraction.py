@@ -3,8 +3,8 @@
 import pytest
 
 from gvm_stream.config import VerifierSection
-from gvm_stream.verify.golds import gold_problem
-from gvm_stream.verify.rules import judge
+from gvm_stream.verify.gold_answers import gold_problem
+from gvm_stream.verify.scoring import judge
 from gvm_stream.verify.verdict import VerifyItem
 from tests.support.verify_cases import Case, accepted, read_cases
 

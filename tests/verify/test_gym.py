@@ -8,7 +8,7 @@ import reasoning_gym
 from reasoning_gym.factory import DATASETS
 
 from gvm_stream.config import VerifierSection
-from gvm_stream.verify.rules import judge
+from gvm_stream.verify.scoring import judge
 from gvm_stream.verify.verdict import Verdict, VerdictScored, VerdictUnscorable, VerifyItem
 
 pytestmark = pytest.mark.filterwarnings(  # a task reads its data and leaves the file open

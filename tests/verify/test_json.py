@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from gvm_stream.config import VerifierSection
 from gvm_stream.verify.json_answer import last_json
-from gvm_stream.verify.rules import judge
+from gvm_stream.verify.scoring import judge
 from gvm_stream.verify.verdict import VerdictScored, VerdictUnscorable, VerifyItem
 
 JSON = VerifierSection(kind="json")

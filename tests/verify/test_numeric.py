@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from gvm_stream.config import NumericSection, VerifierSection
 from gvm_stream.verify.numeric import parse_number, parse_typeset, round_to_significant
-from gvm_stream.verify.rules import judge
+from gvm_stream.verify.scoring import judge
 from gvm_stream.verify.verdict import VerdictScored, VerdictUnscorable, VerifyItem
 
 STRICT = VerifierSection(kind="numeric", numeric=NumericSection(tolerance=0))

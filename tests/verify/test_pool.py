@@ -18,7 +18,7 @@ import pytest
 from gvm_stream.config import VerifierSection
 from gvm_stream.verify.frames import frame, read_frame
 from gvm_stream.verify.pool import VerifierPool
-from gvm_stream.verify.scheduler import CHUNK
+from gvm_stream.verify.timeouts import CHUNK
 from gvm_stream.verify.verdict import CRASHED, TIMEOUT, VerdictUnscorable, VerifyItem
 from tests.support import ROOT
 from tests.support.stream_processes import TIMEOUT_S, gone_within

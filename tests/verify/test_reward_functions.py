@@ -14,10 +14,10 @@ from gvm_stream.config import OverlongSection, PatternSection, VerifierSection
 from gvm_stream.config.file import load_config
 from gvm_stream.errors import ConfigError
 from gvm_stream.verify.blocking import BlockingVerifier
-from gvm_stream.verify.external import called
 from gvm_stream.verify.parts.messages import PartCall
+from gvm_stream.verify.python_and_http import called
 from gvm_stream.verify.reward_function import row_context
-from gvm_stream.verify.rules import judge
+from gvm_stream.verify.scoring import judge
 from gvm_stream.verify.verdict import VerdictUnscorable, VerifyItem
 from tests.support.stream_processes import CONFIG, ROOT, TIMEOUT_S, overrides, report, started
 

@@ -9,8 +9,8 @@ from gvm_stream.config import HttpSection, VerifierSection
 from gvm_stream.config.judges import JudgeSection
 from gvm_stream.errors import ConfigError
 from gvm_stream.verify.blocking import BlockingVerifier
-from gvm_stream.verify.external import http_service
 from gvm_stream.verify.parts.judge import Judge
+from gvm_stream.verify.python_and_http import http_service
 from gvm_stream.verify.verdict import VerifyItem
 from tests.support.made_up_secret import ROTATED, SECRET, server
 

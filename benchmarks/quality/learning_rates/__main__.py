@@ -16,7 +16,7 @@ from benchmarks.quality.learning_rates.cases import CASES
 from benchmarks.quality.learning_rates.table import read, table
 from benchmarks.quality.long_races.__main__ import run_once
 from benchmarks.quality.long_races.trial import Trial
-from gvm_stream.forks.client import wait_for_imports
+from gvm_stream.common.forks.client import wait_for_imports
 from gvm_stream.forks.owner import WITH_PROCESSORS, fork_server
 
 

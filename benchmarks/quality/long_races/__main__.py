@@ -24,8 +24,8 @@ from benchmarks.quality.long_races.heldout import accuracies, learning_curve
 from benchmarks.quality.long_races.measure import measure
 from benchmarks.quality.long_races.tasks import TASKS, Splits
 from benchmarks.quality.long_races.trial import Trial
+from gvm_stream.common.forks.client import wait_for_imports
 from gvm_stream.errors import GvmStreamError
-from gvm_stream.forks.client import wait_for_imports
 from gvm_stream.forks.owner import WITH_PROCESSORS, fork_server
 
 

@@ -13,7 +13,7 @@ from benchmarks.quality.long_races.measure import measure
 from benchmarks.quality.long_races.savings import AS_ON_A_CPU, TASK, TRL_RATES, TUNING_SEED
 from benchmarks.quality.long_races.tasks import TASKS
 from benchmarks.quality.long_races.trial import Trial
-from gvm_stream.forks.client import wait_for_imports
+from gvm_stream.common.forks.client import wait_for_imports
 from gvm_stream.forks.owner import WITH_PROCESSORS, fork_server
 
 TRL_TOKENS = 7_000

@@ -15,12 +15,12 @@ import numpy as np
 from transformers import AutoTokenizer
 
 from benchmarks.common.sources import Row, as_chat
+from gvm_stream.common.gpu_info import Gpu
 from gvm_stream.config.dotted_keys import nested
 from gvm_stream.config.file import parse_config
-from gvm_stream.gpu_info import Gpu
 from gvm_stream.models.prefix_tree import sorted_by_prefix
 from gvm_stream.runner.gpus.rates import EngineRates, LearnerRates
-from gvm_stream.sizing.memory_needs import Shape
+from gvm_stream.stream.sizing.memory_needs import Shape
 
 QWEN = Shape(parameters=1_543_714_304, layers=28, hidden=1536, intermediate=8960, keys=512, vocabulary=151_936)
 CARD = Gpu("0", "A10", 24 << 30, 8.6)

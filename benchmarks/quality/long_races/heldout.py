@@ -13,8 +13,8 @@ import torch
 from benchmarks.common.evaluation import Rows
 from benchmarks.common.sources import Row, as_chat
 from benchmarks.quality.long_races.tasks import Task
+from gvm_stream.common.files import checkpoint_folders
 from gvm_stream.config.file import load_config
-from gvm_stream.files import checkpoint_folders
 from gvm_stream.producers.engines.transformers.engine import TransformersEngine
 from gvm_stream.runner.export import write_model
 

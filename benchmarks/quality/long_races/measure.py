@@ -22,9 +22,9 @@ from benchmarks.quality.long_races.gpu_seconds import own_prompt_tokens
 from benchmarks.quality.long_races.tasks import TASKS
 from benchmarks.quality.long_races.trial import CONTROL, Trial
 from gvm_stream.config.file import load_config
-from gvm_stream.diagnosis import DIVERGED
 from gvm_stream.errors import GvmStreamError
 from gvm_stream.runner.export import export
+from gvm_stream.stream.report.diagnosis import DIVERGED
 
 
 def measure(trial: Trial, model: Path, rows: list[Row], own: Path) -> dict[str, Any]:

@@ -22,9 +22,9 @@ from gvm_stream.allocator import ClosedGroup, Rollouts, Settings
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.statistics.sampling_variance import SampledGroup
 from gvm_stream.broker.history.variance import VarianceHistory
-from gvm_stream.learner.measured_groups import GroupDraw, GroupSampler, predicted_variances
-from gvm_stream.learner.measured_variance import FIRST_FACTOR, FIRST_GROUPS
-from gvm_stream.wire.messages import MeasuredVariance
+from gvm_stream.learner.variance.measured_groups import GroupDraw, GroupSampler, predicted_variances
+from gvm_stream.learner.variance.measured_variance import FIRST_FACTOR, FIRST_GROUPS
+from gvm_stream.stream.protocol.messages import MeasuredVariance
 
 MODELS = ["tiny", "spans", "smollm2", "noisy"]
 TARGETS = {None: 2, 1: 4, 0.5: 4}

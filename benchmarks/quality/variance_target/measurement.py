@@ -21,8 +21,8 @@ from benchmarks.quality.variance_target.adaptive import MODELS, SCARCE, TARGETS,
 from benchmarks.quality.variance_target.draws import Exact
 from benchmarks.quality.variance_target.frozen import load
 from gvm_stream.broker.history.variance import pooled
-from gvm_stream.learner.measured_groups import GroupDraw, GroupSampler
-from gvm_stream.wire.messages import RelativeVariance
+from gvm_stream.learner.variance.measured_groups import GroupDraw, GroupSampler
+from gvm_stream.stream.protocol.messages import RelativeVariance
 
 SEEDS, BATCHES, SIZE = 10, 120, TARGETS[None]
 

@@ -16,8 +16,8 @@ from gvm_stream.runner.gpus.timing import cache_tokens, shares_gpus
 from gvm_stream.runner.gpus.updates import UpdateSeconds
 from gvm_stream.runner.setup.evaluation import decide_evaluation
 from gvm_stream.runner.setup.workload import estimate_workload
-from gvm_stream.sizing.memory_needs import USABLE, Shape, learner_memory
-from gvm_stream.sizing.weights_folder import SharedMemory
+from gvm_stream.stream.sizing.memory_needs import USABLE, Shape, learner_memory
+from gvm_stream.stream.sizing.weights_folder import SharedMemory
 from tests.support.described_cards import CARDS, drafted, machine
 
 QWEN3_8B = Shape(8_190_735_360, 36, 4096, 12_288, 2048, 151_936, False, 32, quantizable=6_945_767_424)

@@ -104,7 +104,7 @@ def _note(kind: str, began: float, **figures: float) -> None:
 
 
 def _time_learner(script: Script) -> None:
-    from gvm_stream.learner.publisher import Publisher
+    from gvm_stream.learner.publishing.publisher import Publisher
     from gvm_stream.learner.trainer import Trainer
 
     def train(call: Callable[[], Any], trainer: Trainer, step: int, groups: list, *_: object) -> object:

@@ -12,10 +12,10 @@ from benchmarks.speed.long_responses.engine import Hardware, Response, TimedEngi
 from benchmarks.speed.long_responses.lengths import Lengths
 from gvm_stream.allocator.types import Scored
 from gvm_stream.config import ProducerSection
-from gvm_stream.learner.batch_plan import BatchPlan
+from gvm_stream.learner.step.batch_plan import BatchPlan
 from gvm_stream.producers.credits import Credits
-from gvm_stream.wire import messages as m
-from gvm_stream.wire.payload import pack
+from gvm_stream.stream.protocol import messages as m
+from gvm_stream.stream.protocol.payload import pack
 from tests.support.scripted_peers import prompt_set
 from tests.support.simulation.learner import Learner
 from tests.support.simulation.producer import Producer, rollout_for

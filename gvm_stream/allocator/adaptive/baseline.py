@@ -19,7 +19,7 @@ import msgspec
 import numpy as np
 
 from gvm_stream.allocator.arrays import Floats
-from gvm_stream.reward_signal import SAME_REWARD
+from gvm_stream.common.reward_signal import SAME_REWARD
 
 if TYPE_CHECKING:  # `policies` imports the rule, to register it
     from gvm_stream.allocator.policies.base import PromptStats

@@ -47,7 +47,7 @@ from gvm_stream.allocator.statistics.grades import Grades
 from gvm_stream.allocator.statistics.reward_scale import RewardLevels
 from gvm_stream.allocator.statistics.sampling_variance import GroupVariance
 from gvm_stream.allocator.types import ClosedGroup
-from gvm_stream.reward_signal import GroupRewards
+from gvm_stream.common.reward_signal import GroupRewards
 
 log = logging.getLogger(__name__)
 

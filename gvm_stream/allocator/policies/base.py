@@ -31,7 +31,7 @@ from gvm_stream.allocator.policies.stopping_rule import StoppingRule
 from gvm_stream.allocator.statistics.grades import Grades
 from gvm_stream.allocator.statistics.posterior import Posterior
 from gvm_stream.allocator.statistics.values import raft_variance, reinforce_variance, rloo_variance
-from gvm_stream.user_code import import_class
+from gvm_stream.common.user_code import import_class
 
 Design = Literal["planned", "sequential", "reference"]
 """The sampling design. `planned`: group sizes are fixed before the first rollout. `sequential`: rounds

@@ -34,7 +34,7 @@ from gvm_stream.allocator.selection.draw import Selection
 from gvm_stream.allocator.settings import Settings
 from gvm_stream.allocator.statistics.sampling_variance import GroupVariance
 from gvm_stream.allocator.types import ClosedGroup
-from gvm_stream.reward_signal import GroupRewards
+from gvm_stream.common.reward_signal import GroupRewards
 
 PRICE_RATE = 0.3
 """Sequential design: after each step the price is multiplied by exp(PRICE_RATE (spent / budget - 1))."""

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from gvm_stream.reward_signal import GroupRewards, RewardScale
+from gvm_stream.common.reward_signal import GroupRewards, RewardScale
 
 TOLERANCE = 0.01
 """Share of the gap up to which rewards count as equal."""

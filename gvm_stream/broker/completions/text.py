@@ -15,10 +15,10 @@ from gvm_stream.config.credentials import shown
 from gvm_stream.errors import DataError, plain
 
 if TYPE_CHECKING:
-    from gvm_stream.broker.rollout_log import LoggedRollout, LoggedRound
+    from gvm_stream.broker.completions.rollout_log import LoggedRollout, LoggedRound
     from gvm_stream.config import Config
-    from gvm_stream.data.prompts import Prompt
-    from gvm_stream.images.store import ImageStore
+    from gvm_stream.tasks.data.prompts import Prompt
+    from gvm_stream.tasks.images.store import ImageStore
 
 MAX_CHARACTERS = 4000
 """Length of a text above which pages and tables leave out its middle."""
@@ -125,7 +125,7 @@ def decoder(model_path: str, *, special_tokens: bool = True) -> Callable[[list[i
 
         fast = Tokenizer.from_file(str(file))
         return lambda ids: str(fast.decode(ids, skip_special_tokens=not special_tokens))
-    from gvm_stream.data.prepare import load_tokenizer, without_torch
+    from gvm_stream.tasks.data.prepare import load_tokenizer, without_torch
 
     os.environ.setdefault("TRANSFORMERS_VERBOSITY", "critical")  # it would mention that there is no torch
     with without_torch():
@@ -166,8 +166,8 @@ def decoded(run: Path, config: Config, samples: Sequence[tuple[LoggedRound, Logg
     model cannot be read."""
     if not samples:
         return []
-    from gvm_stream.data.store import load_prompt_set
-    from gvm_stream.images.store import IMAGES, ImageStore
+    from gvm_stream.tasks.data.prompt_store import load_prompt_set
+    from gvm_stream.tasks.images.store import IMAGES, ImageStore
 
     prompt_set = load_prompt_set(run / "prompts.msgpack")
     reader = RolloutReader(config.model.source, prompt_set.train + prompt_set.heldout, ImageStore(run / IMAGES))

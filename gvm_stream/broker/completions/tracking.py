@@ -8,11 +8,11 @@ from pathlib import Path
 
 import trio
 
+from gvm_stream.broker.completions.rollout_log import newest_batch
 from gvm_stream.broker.completions.text import RolloutReader, ShownRollout, shortened
-from gvm_stream.broker.rollout_log import newest_batch
 from gvm_stream.config import Config
-from gvm_stream.data.prompts import PromptSet
-from gvm_stream.metrics.trackers import Cell, Log
+from gvm_stream.stream.metrics.trackers import Cell, Log
+from gvm_stream.tasks.data.prompts import PromptSet
 
 log = logging.getLogger(__name__)
 

@@ -18,7 +18,7 @@ import numpy as np
 from gvm_stream.allocator.costs import Costs
 from gvm_stream.allocator.online import OnlineAllocator
 from gvm_stream.allocator.types import ClosedGroup, Disposition
-from gvm_stream.wire.messages import EpisodeTime, Heartbeat, StepDone, StepStats
+from gvm_stream.stream.protocol.messages import EpisodeTime, Heartbeat, StepDone, StepStats
 
 MEMORY_BATCHES, MEMORY_S = 8, 10.0
 """The sums decay to 1/e within this many batches, or seconds if that is longer."""

@@ -6,7 +6,7 @@ import random
 from bisect import bisect
 from collections.abc import Iterator, Sequence
 
-from gvm_stream.data.prompts import Prompt
+from gvm_stream.tasks.data.prompts import Prompt
 
 TOKEN_BYTES = 4
 

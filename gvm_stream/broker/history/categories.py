@@ -7,10 +7,10 @@ from functools import cached_property
 from typing import Any
 
 from gvm_stream.allocator.types import PromptId
-from gvm_stream.broker.evaluation import EvalRound
+from gvm_stream.broker.evaluation.heldout_rounds import EvalRound
 from gvm_stream.config import DataSection
-from gvm_stream.data.prompts import PromptSet, set_of
-from gvm_stream.wire.report import CategoryReport
+from gvm_stream.stream.report.schema import CategoryReport
+from gvm_stream.tasks.data.prompts import PromptSet, set_of
 
 MAX_SHOWN = 64
 """Number of categories that are followed. Those with the most training prompts come first."""

@@ -1,11 +1,12 @@
-"""Looks for problems in the history of a run, with the tests of `gvm_stream.diagnosis`. The record keeps the newest."""
+"""Looks for problems in the history of a run, with the tests of `gvm_stream.stream.report.diagnosis`. The record keeps
+the newest."""
 
 from __future__ import annotations
 
-from gvm_stream.broker.evaluation import EvalRound
+from gvm_stream.broker.evaluation.heldout_rounds import EvalRound
 from gvm_stream.broker.history.record import Record
 from gvm_stream.config import Config
-from gvm_stream.diagnosis import (
+from gvm_stream.stream.report.diagnosis import (
     COMPARED,
     MIN_RESPONSES,
     SEVERAL,
@@ -18,8 +19,8 @@ from gvm_stream.diagnosis import (
     in_words,
     is_still,
 )
+from gvm_stream.stream.report.schema import DiagnosisKind
 from gvm_stream.verify.verdict import TIMEOUT
-from gvm_stream.wire.report import DiagnosisKind
 
 MIN_JUDGED = 64
 """Number of responses after which a verifier that has scored hardly any of them is taken for broken."""

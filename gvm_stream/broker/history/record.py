@@ -12,14 +12,14 @@ from gvm_stream.allocator.monitoring.same_cost import UniformGroups
 from gvm_stream.allocator.monitoring.sampling import VarianceMeter
 from gvm_stream.allocator.statistics.reward_scale import RewardFloor
 from gvm_stream.allocator.types import Disposition
-from gvm_stream.broker.evaluation import EvalRound
+from gvm_stream.broker.evaluation.heldout_rounds import EvalRound
 from gvm_stream.broker.history.entropy import EntropyTrend, entropy_trend
 from gvm_stream.broker.history.rows import EvalRow, StepRow, set_row
 from gvm_stream.broker.history.variance import VarianceHistory
-from gvm_stream.heldout_scores import Measure, choose_measure, paired_change, target_score
+from gvm_stream.stream.protocol.messages import Evaluated, StepDone, StepStats
+from gvm_stream.stream.report.heldout_scores import Measure, choose_measure, paired_change, target_score
+from gvm_stream.stream.report.schema import DiagnosisKind
 from gvm_stream.verify.reward.history import PartMeans, RewardHistory
-from gvm_stream.wire.messages import Evaluated, StepDone, StepStats
-from gvm_stream.wire.report import DiagnosisKind
 
 MAX_REASONS = 20
 OTHER_REASONS = "other reasons"

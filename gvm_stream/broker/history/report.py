@@ -12,10 +12,10 @@ import msgspec
 import zmq
 
 from gvm_stream.broker.history.record import Record
-from gvm_stream.data.store import LeftOut
 from gvm_stream.dependencies.own_version import own_version
-from gvm_stream.wire.messages import StepStats
-from gvm_stream.wire.report import AllocationReport, CostsReport, RunReport
+from gvm_stream.stream.protocol.messages import StepStats
+from gvm_stream.stream.report.schema import AllocationReport, CostsReport, RunReport
+from gvm_stream.tasks.data.prompt_store import LeftOut
 
 
 def build_report(

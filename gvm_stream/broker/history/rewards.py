@@ -10,9 +10,9 @@ from gvm_stream.allocator.types import (
     Unscorable,
     WorkItem,
 )
-from gvm_stream.broker.evaluation import GREEDY
+from gvm_stream.broker.evaluation.heldout_rounds import GREEDY
 from gvm_stream.broker.history.record import count_reason
-from gvm_stream.broker.journal import (
+from gvm_stream.broker.storage.journal import (
     AttemptResult,
 )
 from gvm_stream.sample import is_evaluation

@@ -7,10 +7,10 @@ import math
 import msgspec
 
 from gvm_stream.allocator.monitoring.census import Census
-from gvm_stream.broker.evaluation import EvalRound
-from gvm_stream.heldout_scores import Measure, is_complete
-from gvm_stream.wire.messages import RelativeVariance, StepStats
-from gvm_stream.wire.report import HeldoutChange
+from gvm_stream.broker.evaluation.heldout_rounds import EvalRound
+from gvm_stream.stream.protocol.messages import RelativeVariance, StepStats
+from gvm_stream.stream.report.heldout_scores import Measure, is_complete
+from gvm_stream.stream.report.schema import HeldoutChange
 
 
 class StepRow(msgspec.Struct, frozen=True):

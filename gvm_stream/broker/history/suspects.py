@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 
 from gvm_stream.allocator.statistics.posterior import Posterior
-from gvm_stream.data.prompts import PromptSet
-from gvm_stream.wire.report import RowToCheck
+from gvm_stream.stream.report.schema import RowToCheck
+from gvm_stream.tasks.data.prompts import PromptSet
 
 if TYPE_CHECKING:
     from gvm_stream.broker.run_state import RunState

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from gvm_stream.allocator.arrays import Floats
 from gvm_stream.allocator.monitoring.same_cost import UniformGroups
 from gvm_stream.allocator.monitoring.sampling import VarianceMeter
-from gvm_stream.wire.messages import MeasuredVariance, RelativeVariance, SameCostVariance, VarianceFigures
+from gvm_stream.stream.protocol.messages import MeasuredVariance, RelativeVariance, SameCostVariance, VarianceFigures
 
 RECENT_GROUPS, RECENT_BATCHES = 512, 256
 """The current value pools the fewest batches that have so many measured groups, but no more than so many batches."""

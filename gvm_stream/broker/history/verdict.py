@@ -15,8 +15,9 @@ from typing import TYPE_CHECKING, NamedTuple
 import msgspec
 
 from gvm_stream.broker.history.entropy import WINDOW, entropy_trend
-from gvm_stream.diagnosis import is_still
-from gvm_stream.heldout_scores import (
+from gvm_stream.stream.protocol.messages import StepStats
+from gvm_stream.stream.report.diagnosis import is_still
+from gvm_stream.stream.report.heldout_scores import (
     Measure,
     ScoreChange,
     estimate,
@@ -24,8 +25,7 @@ from gvm_stream.heldout_scores import (
     score_change,
     valid_evaluations,
 )
-from gvm_stream.wire.messages import StepStats
-from gvm_stream.wire.report import EvaluationReport, LearnerReport, RunReport, rows_by_reason
+from gvm_stream.stream.report.schema import EvaluationReport, LearnerReport, RunReport, rows_by_reason
 
 if TYPE_CHECKING:
     from gvm_stream.broker.history.record import Record

@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from contextlib import redirect_stdout
 from pathlib import Path
 
+from gvm_stream.common.files import write_atomically
 from gvm_stream.errors import ConfigError, plain
-from gvm_stream.files import write_atomically
 
 SEEDS, MAX_SEEDS = 5, 100
 PAGE = "comparison.html"
@@ -64,7 +64,7 @@ def _run_and_compare(options: argparse.Namespace, overrides: list[str]) -> int:
     if not 1 <= seeds <= MAX_SEEDS:
         raise ConfigError(f"--seeds {seeds} on the command line: expected 1 to {MAX_SEEDS}")
     from gvm_stream.commands.compare.experiment import carry_out, plan
-    from gvm_stream.processes.logs import show_warnings
+    from gvm_stream.common.processes.logs import show_warnings
 
     show_warnings()
     experiment = plan(options.runs[0], overrides, seeds)

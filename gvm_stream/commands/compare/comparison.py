@@ -16,7 +16,7 @@ from gvm_stream.commands.compare.keys import beside_allocation, differing, exper
 from gvm_stream.commands.compare.notes import about_arm, about_measures, about_runs
 from gvm_stream.commands.compare.result import ArmResult, CostToTarget, RunComparison, RunCurves
 from gvm_stream.commands.compare.runs import ComparedRun, Cost
-from gvm_stream.heldout_scores import Measure, choose_measure
+from gvm_stream.stream.report.heldout_scores import Measure, choose_measure
 
 TARGET_SHARE = 0.9
 """Share of the gain that all runs have in common, at which the target lies unless it is given. At the very top, where

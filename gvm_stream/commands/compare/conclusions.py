@@ -7,7 +7,7 @@ from typing import get_args
 from gvm_stream.commands.compare.result import ArmResult, RunComparison
 from gvm_stream.commands.compare.runs import Cost
 from gvm_stream.commands.compare.tables import COST_NAME, COST_TEXT, ratio_text
-from gvm_stream.display.report.conclusions import Conclusion
+from gvm_stream.runner.display.report.conclusions import Conclusion
 
 ONE_SEED = "With one seed, that may be chance."
 UNSEEN = "That is a guess, since the arm that is behind was not evaluated on its way there."

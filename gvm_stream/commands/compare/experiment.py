@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from gvm_stream.broker.resuming import changes, read_config
+from gvm_stream.broker.resume.allowed_changes import changes, read_config
 from gvm_stream.commands.compare.control import GROUP_SIZE, control_keys, control_of
 from gvm_stream.commands.compare.keys import INCIDENTAL
 from gvm_stream.config import UNLIMITED_STEPS, Config, EvalSection, step_budget

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 
 from gvm_stream.commands.compare.result import ArmResult
 from gvm_stream.commands.compare.runs import ComparedRun
-from gvm_stream.heldout_scores import Measure
+from gvm_stream.stream.report.heldout_scores import Measure
 
 
 def about_runs(runs: Sequence[ComparedRun]) -> Iterator[str]:

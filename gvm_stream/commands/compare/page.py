@@ -10,9 +10,9 @@ from gvm_stream.commands.compare.conclusions import conclusions
 from gvm_stream.commands.compare.intervals import MeanInterval
 from gvm_stream.commands.compare.result import RunComparison
 from gvm_stream.commands.compare.runs import Cost
-from gvm_stream.display.report.charts import Chart, Series, curves_chart, pass_at_k_chart
-from gvm_stream.display.report.template import fill
-from gvm_stream.display.terminal import clock, count, share
+from gvm_stream.runner.display.report.charts import Chart, Series, curves_chart, pass_at_k_chart
+from gvm_stream.runner.display.report.template import fill
+from gvm_stream.runner.display.terminal import clock, count, share
 
 
 def render(comparison: RunComparison) -> str:

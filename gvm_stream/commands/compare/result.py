@@ -10,8 +10,8 @@ import numpy as np
 
 from gvm_stream.commands.compare.intervals import MeanInterval, RatioInterval, mean_interval
 from gvm_stream.commands.compare.runs import Cost
-from gvm_stream.heldout_scores import Measure
-from gvm_stream.wire.report import HeldoutChange
+from gvm_stream.stream.report.heldout_scores import Measure
+from gvm_stream.stream.report.schema import HeldoutChange
 
 NEAR = 0.9
 """Share of the cost of an evaluation from which on that evaluation tells the accuracy well enough."""

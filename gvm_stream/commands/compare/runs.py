@@ -14,16 +14,16 @@ import msgspec
 from msgspec import Meta
 from msgspec.structs import replace
 
-from gvm_stream.broker.budgets import trained_tokens
 from gvm_stream.broker.history.verdict import RunVerdict, verdict_of
+from gvm_stream.broker.stopping.budgets import trained_tokens
 from gvm_stream.commands.compare.curves import LearningCurve
+from gvm_stream.common.files import INPUTS
 from gvm_stream.config.dotted_keys import defaults, dotted
-from gvm_stream.display.report.file import DAMAGED, REPORT, RunNotEnded, load_report, report_file
 from gvm_stream.errors import DataError
-from gvm_stream.files import INPUTS
-from gvm_stream.heldout_scores import Measure, bounded, is_complete, success_guessed, unpaired_margin
-from gvm_stream.wire.membership import is_open
-from gvm_stream.wire.report import HeldoutChange, RunReport, rows_by_reason
+from gvm_stream.runner.display.report.file import DAMAGED, REPORT, RunNotEnded, load_report, report_file
+from gvm_stream.stream.protocol.membership import is_open
+from gvm_stream.stream.report.heldout_scores import Measure, bounded, is_complete, success_guessed, unpaired_margin
+from gvm_stream.stream.report.schema import HeldoutChange, RunReport, rows_by_reason
 
 Cost = Literal["tokens", "seconds"]
 Amount = Annotated[float, Meta(ge=0, le=1e18)]

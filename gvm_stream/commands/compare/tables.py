@@ -10,7 +10,7 @@ from typing import NamedTuple
 from gvm_stream.commands.compare.intervals import MeanInterval, RatioInterval
 from gvm_stream.commands.compare.result import ArmResult, CostToTarget, RunComparison
 from gvm_stream.commands.compare.runs import Cost
-from gvm_stream.display.terminal import SHARES, UNBOUNDED, UNKNOWN, clock, count, share, with_margin
+from gvm_stream.runner.display.terminal import SHARES, UNBOUNDED, UNKNOWN, clock, count, share, with_margin
 
 MAX_CHARACTERS = 200
 """Length of a key's value above which its middle is left out."""

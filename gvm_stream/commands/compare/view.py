@@ -9,7 +9,7 @@ from rich.text import Text
 from gvm_stream.commands.compare import tables
 from gvm_stream.commands.compare.conclusions import conclusions
 from gvm_stream.commands.compare.result import RunComparison
-from gvm_stream.display.terminal import PlainConsole
+from gvm_stream.runner.display.terminal import PlainConsole
 
 WIDTH, NAME_WIDTH = 120, 36
 

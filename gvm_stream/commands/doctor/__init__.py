@@ -1,0 +1,1 @@
+"""`gvm-stream doctor`: checks a machine and a configuration before a run."""

@@ -144,8 +144,8 @@ def _doctor(options: argparse.Namespace, overrides: list[str]) -> int:
 def _finding(check: Check) -> Finding:
     """Run a check. In a broken installation any import or call may fail, which is then what the check has found."""
     from gvm_stream.commands.doctor.finding import Finding
+    from gvm_stream.common.processes.start_failures import failure_of
     from gvm_stream.dependencies.installed import TESTED_ADVICE
-    from gvm_stream.processes.attempts import failure_of
 
     try:
         return check()

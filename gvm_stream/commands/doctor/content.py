@@ -8,28 +8,28 @@ from typing import Literal
 
 from gvm_stream.commands.doctor.finding import Finding
 from gvm_stream.commands.verify.dataset import check_rows
+from gvm_stream.common.gpu_info import visible_gpus
 from gvm_stream.config import Config
 from gvm_stream.config.data import prompt_sources
 from gvm_stream.config.verifier import used_kinds
-from gvm_stream.data.chat_template import PromptEncoder
-from gvm_stream.data.context_window import context_window, end_token_ids, require_embeddings, require_room
-from gvm_stream.data.prepare import load_tokenizer
-from gvm_stream.data.prompts import Prompt
-from gvm_stream.data.rows.prompt import read_prompt
-from gvm_stream.data.sources import source_rows
-from gvm_stream.data.store import describe, describe_answered, describe_unused_images
-from gvm_stream.data.tasks import prepare_tasks
-from gvm_stream.environments.tools.functions import data_with_tools
 from gvm_stream.errors import ConfigError, GvmStreamError, ModelError
-from gvm_stream.gpu_info import visible_gpus
-from gvm_stream.images.store import ImageStore
 from gvm_stream.methods import load_methods
 from gvm_stream.models.files import base_of, split_revision, text_settings
 from gvm_stream.runner.forecast import RunLength
 from gvm_stream.runner.preflight import preflight
-from gvm_stream.sizing.disk_needs import run_bytes
-from gvm_stream.sizing.memory_needs import shape_of
-from gvm_stream.sizing.weights_folder import weights_root
+from gvm_stream.stream.sizing.disk_needs import run_bytes
+from gvm_stream.stream.sizing.memory_needs import shape_of
+from gvm_stream.stream.sizing.weights_folder import weights_root
+from gvm_stream.tasks.data.chat_template import PromptEncoder
+from gvm_stream.tasks.data.context_window import context_window, end_token_ids, require_embeddings, require_room
+from gvm_stream.tasks.data.environment_tasks import prepare_tasks
+from gvm_stream.tasks.data.prepare import load_tokenizer
+from gvm_stream.tasks.data.prompt_store import describe, describe_answered, describe_unused_images
+from gvm_stream.tasks.data.prompts import Prompt
+from gvm_stream.tasks.data.rows.prompt import read_prompt
+from gvm_stream.tasks.data.sources import source_rows
+from gvm_stream.tasks.environments.tools.functions import data_with_tools
+from gvm_stream.tasks.images.store import ImageStore
 
 OVERLAPS = ("duplicate", "heldout_in_train")
 """Problems of rows that need no warning, because another row has their prompt."""
@@ -75,7 +75,7 @@ def combination(config: Config) -> Finding:
 
 def prefix_tree(config: Config) -> Finding:
     """Say whether the learner computes a prefix that samples share once."""
-    from gvm_stream.learner.tree_costs import why_rows  # imports torch
+    from gvm_stream.learner.step.prefix_tree_costs import why_rows  # imports torch
     from gvm_stream.models.loading import load_skeleton
 
     try:

@@ -6,9 +6,9 @@ import json
 
 from gvm_stream.commands.doctor.finding import Finding
 from gvm_stream.commands.doctor.network import TIMEOUT_S
+from gvm_stream.common.http_replies import open_url
 from gvm_stream.config import ProducerSection
 from gvm_stream.dependencies.installed import install_advice, vllm_release
-from gvm_stream.http_replies import open_url
 
 LONGEST_REPLY = 1 << 10
 """Number of bytes that are read of the reply with a server's version."""

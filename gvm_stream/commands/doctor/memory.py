@@ -5,12 +5,13 @@ from __future__ import annotations
 from typing import Literal
 
 from gvm_stream.commands.doctor.finding import Finding
+from gvm_stream.common.processes.system import available_memory, total_memory
 from gvm_stream.config import Config
-from gvm_stream.display.terminal import size
 from gvm_stream.errors import ConfigError, ModelError
-from gvm_stream.processes.system import available_memory, total_memory
+from gvm_stream.runner.display.terminal import size
 from gvm_stream.runner.gpus.placement import described, names_of, place, shortage, visible_gpus
-from gvm_stream.sizing.memory_needs import (
+from gvm_stream.stream.protocol.sockets import is_loopback, parse_address
+from gvm_stream.stream.sizing.memory_needs import (
     Shape,
     cache_bytes,
     cache_rows,
@@ -22,7 +23,6 @@ from gvm_stream.sizing.memory_needs import (
     shape_of,
     trained_parameters,
 )
-from gvm_stream.wire.sockets import is_loopback, parse_address
 
 
 def memory(config: Config) -> Finding:

@@ -12,9 +12,9 @@ from gvm_stream.commands.doctor.finding import Finding
 from gvm_stream.config import MetricsSection, StreamSection
 from gvm_stream.errors import ConfigError
 from gvm_stream.models.files import hub_cache_problem
-from gvm_stream.wire.keys import MEMBERS, fingerprint, load_entries, load_pair, secret_path
-from gvm_stream.wire.own_keys import keys_folder
-from gvm_stream.wire.sockets import is_loopback, parse_address
+from gvm_stream.stream.protocol.keys import MEMBERS, fingerprint, load_entries, load_pair, secret_path
+from gvm_stream.stream.protocol.own_keys import keys_folder
+from gvm_stream.stream.protocol.sockets import is_loopback, parse_address
 
 TIMEOUT_S = 2.0
 

@@ -10,10 +10,10 @@ from msgspec.structs import replace
 from gvm_stream.commands.doctor.content import first_prompt
 from gvm_stream.commands.doctor.finding import Finding
 from gvm_stream.config import Config
-from gvm_stream.data.groups import grouped_parts
 from gvm_stream.errors import GvmStreamError
-from gvm_stream.images.store import ImageStore
 from gvm_stream.methods.whole_groups import MIN_GROUP, group_problem, in_words
+from gvm_stream.tasks.data.judged_groups import grouped_parts
+from gvm_stream.tasks.images.store import ImageStore
 from gvm_stream.verify.blocking import BlockingVerifier
 from gvm_stream.verify.reward.history import GUESSED, warns_of_guess
 from gvm_stream.verify.verdict import VerdictUnscorable, VerifyItem

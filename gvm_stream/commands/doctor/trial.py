@@ -21,13 +21,13 @@ from msgspec.structs import replace
 from gvm_stream.commands.arguments import example_file
 from gvm_stream.commands.doctor.content import parameters, weights_place
 from gvm_stream.commands.doctor.finding import Finding
+from gvm_stream.common.forks.client import Started, start_module
+from gvm_stream.common.forks.request import NOT_WITH_VLLM, VARIABLE, off
+from gvm_stream.common.processes.start_failures import Attempts, watch_attempts
 from gvm_stream.config import Config
 from gvm_stream.config.file import load_config
 from gvm_stream.dependencies.installed import TESTED_ADVICE
-from gvm_stream.forks.client import Started, start_module
-from gvm_stream.forks.request import NOT_WITH_VLLM, VARIABLE, off
 from gvm_stream.models.files import base_of
-from gvm_stream.processes.attempts import Attempts, watch_attempts
 
 MAX_PARAMETERS = 600_000_000
 """Size of the largest model that is tried itself. A larger one would take minutes, and perhaps several GPUs."""

@@ -25,24 +25,24 @@ from msgspec.structs import replace
 
 from gvm_stream.commands.doctor.content import first_prompt
 from gvm_stream.commands.doctor.trial import TrialResult
+from gvm_stream.common.processes.event_loop import run_process
+from gvm_stream.common.processes.program import run_program
+from gvm_stream.common.processes.start_failures import report_failure
 from gvm_stream.config import Config, VerifierSection
 from gvm_stream.config.file import read_written
-from gvm_stream.data.prompts import Prompt
 from gvm_stream.dependencies.unmatched import hide_unmatched
 from gvm_stream.errors import GvmStreamError, ModelError
-from gvm_stream.images.ids import PROBE
-from gvm_stream.images.store import IMAGES, ImageStore
 from gvm_stream.models.dtypes import overflow_advice
 from gvm_stream.models.files import base_of, is_adapter
-from gvm_stream.processes.attempts import report_failure
-from gvm_stream.processes.event_loop import run_process
-from gvm_stream.processes.program import run_program
+from gvm_stream.models.vision.image_ids import PROBE
 from gvm_stream.producers.engines.base import Completion, Engine, Request
 from gvm_stream.producers.engines.vllm import environment
 from gvm_stream.producers.quantized_base import holding_base
 from gvm_stream.sample import Sample
+from gvm_stream.stream.protocol.image_client import run_images
+from gvm_stream.tasks.data.prompts import Prompt
+from gvm_stream.tasks.images.store import IMAGES, ImageStore
 from gvm_stream.verify.verdict import VerdictScored
-from gvm_stream.wire.images import run_images
 
 PROMPT_TOKENS, TOKENS = 8, 8
 MAX_LENGTH = 64
@@ -75,7 +75,7 @@ def produce(config: Config, small: str) -> TrialRollout:
     if config.producer.engine == "vllm":
         environment.prepare(config.model.source)  # before transformers is imported
     from gvm_stream.commands.eval import judge
-    from gvm_stream.models.small import save_small_model
+    from gvm_stream.models.small_copy import save_small_model
     from gvm_stream.producers.main import prepare_engine
 
     if small:
@@ -154,10 +154,10 @@ def learn(config: Config, small: str) -> TrialResult:
     """Compute the gradient of the log-prob of the producer's response, with the learner's own loading and kernels."""
     import torch
 
-    from gvm_stream.learner.fast_paths import check_fast_paths
-    from gvm_stream.learner.mismatch import on_policy_limit
+    from gvm_stream.learner.distributed.ranks import Ranks
+    from gvm_stream.learner.fast_paths.fallback import check_fast_paths
     from gvm_stream.learner.model import load_and_shard
-    from gvm_stream.learner.ranks import Ranks
+    from gvm_stream.learner.step.logprob_mismatch import on_policy_limit
     from gvm_stream.models.forward import response_logprobs
     from gvm_stream.models.packing import micro_batch
     from gvm_stream.models.precision import autocast, fast_products

@@ -15,9 +15,9 @@ from msgspec import Meta
 
 from gvm_stream.allocator import Features
 from gvm_stream.allocator.arrays import Floats, Ints
-from gvm_stream.data.files import Rows, read_json_rows
-from gvm_stream.data.prompts import set_of
 from gvm_stream.errors import ConfigError, DataError
+from gvm_stream.tasks.data.json_files import Rows, read_json_rows
+from gvm_stream.tasks.data.prompts import set_of
 
 POOLED_VISITS = 20
 """Number of a prompt's first groups from which its pass rate is pooled."""

@@ -22,7 +22,7 @@ from gvm_stream.errors import ConfigError, ModelError, plain
 
 if TYPE_CHECKING:
     from gvm_stream.config import Config
-    from gvm_stream.data.chat_template import PromptEncoder
+    from gvm_stream.tasks.data.chat_template import PromptEncoder
     from gvm_stream.verify.verdict import Verdict, VerifyItem
 
 NO_MODEL = "none"
@@ -144,7 +144,7 @@ def _judge(config: Config, items: Sequence[VerifyItem]) -> list[Verdict]:
 def _check(options: argparse.Namespace, overrides: list[str]) -> int:
     config = _config(*_data_config(options, overrides))
     from gvm_stream.commands.verify.dataset import check_rows
-    from gvm_stream.data.store import describe_answered, describe_unused_images
+    from gvm_stream.tasks.data.prompt_store import describe_answered, describe_unused_images
 
     escape_foreign_characters()
     encoder = _encoder(config)
@@ -167,9 +167,9 @@ def _encoder(config: Config) -> PromptEncoder | None:
     """Return the prompt encoder, or None if the model's tokenizer is not on this machine."""
     from gvm_stream.config.rules import refuse
     from gvm_stream.config.rules.data import chat_template
-    from gvm_stream.data.chat_template import PromptEncoder
-    from gvm_stream.data.prepare import load_tokenizer, without_torch
-    from gvm_stream.environments.tools.functions import data_with_tools
+    from gvm_stream.tasks.data.chat_template import PromptEncoder
+    from gvm_stream.tasks.data.prepare import load_tokenizer, without_torch
+    from gvm_stream.tasks.environments.tools.functions import data_with_tools
 
     if config.model.path == NO_MODEL:
         return None
@@ -196,7 +196,7 @@ def _data_config(options: argparse.Namespace, overrides: list[str]) -> tuple[Pat
     }
     if file is None or file.suffix == ".toml":
         return file or options.config, [*overrides, *_given(keys)]
-    from gvm_stream.data.sources import FILES
+    from gvm_stream.tasks.data.sources import FILES
 
     source = file.suffix[1:].lower()
     if source not in FILES:

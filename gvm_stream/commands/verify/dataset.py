@@ -6,13 +6,13 @@ import msgspec
 
 from gvm_stream.config import Config
 from gvm_stream.config.data import Split, prompt_sources
-from gvm_stream.data.chat_template import PromptEncoder
-from gvm_stream.data.check import Problem
-from gvm_stream.data.duplicates import repeat_key
-from gvm_stream.data.features import require_features, with_estimates
-from gvm_stream.data.prompts import BadRow, Prompt, label
-from gvm_stream.data.rows.source import SourceRows
-from gvm_stream.data.split import heldout_twins
+from gvm_stream.tasks.data.chat_template import PromptEncoder
+from gvm_stream.tasks.data.duplicates import repeat_key
+from gvm_stream.tasks.data.features import require_features, with_estimates
+from gvm_stream.tasks.data.heldout_split import heldout_twins
+from gvm_stream.tasks.data.prompts import BadRow, Prompt, label
+from gvm_stream.tasks.data.row_check import Problem
+from gvm_stream.tasks.data.rows.source import SourceRows
 from gvm_stream.verify.code import shared_sandbox
 
 KnownPrompts = dict[tuple[str, str, str], str]

@@ -8,8 +8,8 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from gvm_stream.display.report.file import REPORT, SETTINGS
 from gvm_stream.errors import ConfigError, StreamError, plain
+from gvm_stream.runner.display.report.file import REPORT, SETTINGS
 
 if TYPE_CHECKING:
     from gvm_stream.config import StreamSection
@@ -43,8 +43,8 @@ def _add_options(parser: argparse.ArgumentParser) -> None:
 def _status(options: argparse.Namespace, overrides: list[str]) -> int:
     from gvm_stream.commands.watch.directory import has_ended
     from gvm_stream.commands.watch.status import fetch_status
-    from gvm_stream.display.status_view import show_status
-    from gvm_stream.wire.membership import is_open
+    from gvm_stream.runner.display.status_view import show_status
+    from gvm_stream.stream.protocol.membership import is_open
 
     folder = _folder(options)
     if folder and has_ended(folder):

@@ -9,13 +9,13 @@ from pathlib import Path
 import msgspec
 
 from gvm_stream.broker.history.verdict import verdict_of
-from gvm_stream.display.report.file import REPORT, SETTINGS, load_report, refusing_damage
-from gvm_stream.display.summary import summary
-from gvm_stream.display.terminal import PlainConsole
-from gvm_stream.display.warnings import rate_warning
+from gvm_stream.config.wording import COMMAND_LINE
 from gvm_stream.errors import plain
-from gvm_stream.heldout_scores import heldout_curve, measure_of
-from gvm_stream.wording import COMMAND_LINE
+from gvm_stream.runner.display.report.file import REPORT, SETTINGS, load_report, refusing_damage
+from gvm_stream.runner.display.summary import summary
+from gvm_stream.runner.display.terminal import PlainConsole
+from gvm_stream.runner.display.warnings import rate_warning
+from gvm_stream.stream.report.heldout_scores import heldout_curve, measure_of
 
 
 class RunResult(msgspec.Struct, frozen=True, kw_only=True):

@@ -8,11 +8,11 @@ from functools import partial
 
 import trio
 
+from gvm_stream.common.processes.event_loop import run_process
 from gvm_stream.config import StreamSection
 from gvm_stream.errors import StreamError
-from gvm_stream.processes.event_loop import run_process
-from gvm_stream.wire.link import Link, open_link
-from gvm_stream.wire.messages import Status
+from gvm_stream.stream.protocol.link import Link, open_link
+from gvm_stream.stream.protocol.messages import Status
 
 PATIENCE_S = 5.0
 """Seconds after which an allocator that has not answered is considered absent or stuck."""

@@ -23,12 +23,12 @@ from rich.console import Console
 from rich.live import Live
 
 from gvm_stream.commands.watch.status import PATIENCE_S, ask, observer
+from gvm_stream.common.processes.event_loop import leaf_error, run_process, set_on_signal
 from gvm_stream.config import StreamSection
-from gvm_stream.display import terminal
-from gvm_stream.display.top_view import TopView, picture
 from gvm_stream.errors import StreamError, WireError
-from gvm_stream.processes.event_loop import leaf_error, run_process, set_on_signal
-from gvm_stream.wire.link import open_link
+from gvm_stream.runner.display import terminal
+from gvm_stream.runner.display.top_view import TopView, picture
+from gvm_stream.stream.protocol.link import open_link
 
 INTERVAL_S = 1.0
 LINE_INTERVAL_S = 5.0

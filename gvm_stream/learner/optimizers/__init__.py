@@ -1,1 +1,1 @@
-"""Optimisers of the learner, their learning rates, the clipping of gradients, and averages of the weights."""
+"""Optimisers of the learner, the clipping of gradients, and averages of the weights."""

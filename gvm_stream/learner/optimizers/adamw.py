@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 from gvm_stream.config import LearnerSection
-from gvm_stream.learner.optimizers.groups import parameter_groups
+from gvm_stream.learner.optimizers.weight_decay import parameter_groups
 
 
 def make_optimizer(

@@ -10,9 +10,9 @@ from torch import Tensor, nn
 from torch.nn.functional import pad
 
 from gvm_stream.config import LearnerSection
-from gvm_stream.learner.gradient_noise import local_part
-from gvm_stream.learner.optimizers.groups import parameter_groups
-from gvm_stream.sizing.memory_needs import MIN_8BIT_ROW, MOMENT_BLOCK
+from gvm_stream.learner.optimizers.weight_decay import parameter_groups
+from gvm_stream.learner.variance.gradient_noise import local_part
+from gvm_stream.stream.sizing.memory_needs import MIN_8BIT_ROW, MOMENT_BLOCK
 
 EPSILON = 1e-8
 CHUNK = 1 << 24

@@ -12,8 +12,8 @@ import torch
 from torch import Tensor, distributed
 from torch.distributed.tensor import DTensor
 
-from gvm_stream.learner.gradient_noise import GradientNoise, local_part
 from gvm_stream.learner.optimizers.filter import GradientFilter
+from gvm_stream.learner.variance.gradient_noise import GradientNoise, local_part
 
 
 class GradientAgreement(GradientFilter):

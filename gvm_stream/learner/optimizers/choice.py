@@ -6,7 +6,6 @@ from torch import nn
 from torch.optim import Optimizer
 
 from gvm_stream.config import LearnerSection
-from gvm_stream.learner.gradient_noise import GradientNoise
 from gvm_stream.learner.optimizers.adamw import make_optimizer
 from gvm_stream.learner.optimizers.agreement import GradientAgreement
 from gvm_stream.learner.optimizers.average import Average, WeightAverage
@@ -15,6 +14,7 @@ from gvm_stream.learner.optimizers.filter import GradientFilter
 from gvm_stream.learner.optimizers.imported import ImportedOptimizer
 from gvm_stream.learner.optimizers.muon import make_muon
 from gvm_stream.learner.optimizers.together import Optimizers
+from gvm_stream.learner.variance.gradient_noise import GradientNoise
 
 
 def make_optimizers(model: nn.Module, learner: LearnerSection) -> Optimizers:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from gvm_stream.learner.gradient_noise import GradientNoise
+from gvm_stream.learner.variance.gradient_noise import GradientNoise
 
 
 class GradientFilter:

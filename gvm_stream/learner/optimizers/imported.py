@@ -12,12 +12,12 @@ import torch
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor, distribute_tensor
 
+from gvm_stream.common.user_code import NotImportable, import_path
 from gvm_stream.config import LearnerSection
 from gvm_stream.dependencies.private_names import map_leaves
 from gvm_stream.errors import ConfigError, ModelError
-from gvm_stream.learner.optimizers.groups import parameter_groups
 from gvm_stream.learner.optimizers.together import Optimizers
-from gvm_stream.user_code import NotImportable, import_path
+from gvm_stream.learner.optimizers.weight_decay import parameter_groups
 
 OWN_KEYS = ("lr", "weight_decay")
 """Hyper-parameters that have their own keys in the configuration."""

@@ -1,1 +1,1 @@
-"""From the image ids of a prompt to the inputs of a text model: processor, vision encoder and positions."""
+"""Images as inputs of a model: their ids among the tokens, their decoding, the processor and the vision encoder."""

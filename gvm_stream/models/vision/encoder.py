@@ -9,9 +9,9 @@ from cachetools import LRUCache
 from torch import Tensor, nn
 from transformers import PreTrainedModel
 
-from gvm_stream.images.ids import image_ids
 from gvm_stream.models.loading import text_model
 from gvm_stream.models.precision import dtype_name, fast_products
+from gvm_stream.models.vision.image_ids import image_ids
 from gvm_stream.models.vision.processor import FEATURE_BYTES, PromptImages
 from gvm_stream.sample import Int32
 

@@ -16,8 +16,8 @@ from cachetools import LRUCache, cached
 
 from gvm_stream.dependencies.unmatched import hide_unmatched
 from gvm_stream.errors import ConfigError, ModelError
-from gvm_stream.images.ids import PROBE
 from gvm_stream.models.files import base_of, split_revision
+from gvm_stream.models.vision.image_ids import PROBE
 from gvm_stream.sample import Int32
 
 if TYPE_CHECKING:
@@ -62,7 +62,7 @@ class PromptImages:
     def picture(self, image: int) -> Image:
         from PIL.Image import fromarray
 
-        from gvm_stream.images.decode import decode_image
+        from gvm_stream.models.vision.image_decoding import decode_image
 
         if image != PROBE:
             return decode_image(self.read(image))

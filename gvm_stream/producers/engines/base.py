@@ -15,15 +15,15 @@ from typing import Any, Protocol, cast
 import msgspec
 import numpy as np
 
-from gvm_stream.environments.messages import AgentResult
+from gvm_stream.common.user_code import import_class
 from gvm_stream.errors import ConfigError
 from gvm_stream.sample import Float32 as Float32
 from gvm_stream.sample import Int32 as Int32
 from gvm_stream.sample import KeptTokens, SampleKind
-from gvm_stream.user_code import import_class
+from gvm_stream.stream.protocol.payload import sampled_spans
+from gvm_stream.tasks.environments.messages import AgentResult
 from gvm_stream.verify.reward.columns import ROW
 from gvm_stream.verify.verdict import Verdict, VerifyItem
-from gvm_stream.wire.payload import sampled_spans
 
 
 class Request(msgspec.Struct, frozen=True, kw_only=True):

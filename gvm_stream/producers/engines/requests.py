@@ -12,7 +12,7 @@ import numpy as np
 from gvm_stream.models.vision.processor import PromptImages
 from gvm_stream.producers.engines.base import Completion, Float32, Int32, Request
 from gvm_stream.sample import KeptTokens
-from gvm_stream.wire.payload import Span
+from gvm_stream.stream.protocol.payload import Span
 
 READ_S = 1.0
 """Time in seconds after which a step reads the images of no further request."""

@@ -7,11 +7,11 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
+from gvm_stream.common.gpu_info import BFLOAT16, Gpu
 from gvm_stream.config import Config
 from gvm_stream.errors import ConfigError
-from gvm_stream.gpu_info import BFLOAT16, Gpu
 from gvm_stream.runner.gpus.timing import training_seconds
-from gvm_stream.sizing.memory_needs import (
+from gvm_stream.stream.sizing.memory_needs import (
     DTYPE_BYTES,
     USABLE,
     VLLM_SHARE,

@@ -11,14 +11,14 @@ from typing import Any
 
 from msgspec.structs import force_setattr, replace
 
+from gvm_stream.common.gpu_info import BFLOAT16, FLOAT16, Gpu
 from gvm_stream.config import Config
 from gvm_stream.config.rules.engine import adapter_problem, needs_bfloat16_on_vllm
-from gvm_stream.gpu_info import BFLOAT16, FLOAT16, Gpu
 from gvm_stream.methods import float16_suits
 from gvm_stream.runner.gpus.assignment import MIN_SLOTS, DoesNotFit, has_local_engines
 from gvm_stream.runner.gpus.free_memory import assign_free
 from gvm_stream.runner.gpus.timing import BatchSeconds, batch_seconds
-from gvm_stream.sizing.memory_needs import PREFILL_OPTION, Shape, engine_devices
+from gvm_stream.stream.sizing.memory_needs import PREFILL_OPTION, Shape, engine_devices
 
 Keys = dict[str, Any]
 LORA_RANK, QUANTIZATION = 16, "nf4-double"

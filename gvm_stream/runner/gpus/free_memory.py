@@ -6,10 +6,10 @@ from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
+from gvm_stream.common.gpu_info import Gpu
 from gvm_stream.config import Config
-from gvm_stream.gpu_info import Gpu
 from gvm_stream.runner.gpus.assignment import DoesNotFit, Placement, assign
-from gvm_stream.sizing.memory_needs import VLLM_SHARE, Shape
+from gvm_stream.stream.sizing.memory_needs import VLLM_SHARE, Shape
 
 UTILIZATION = "gpu_memory_utilization"
 """Option of vLLM with its share of a GPU's whole memory. It does not start unless that much is free."""

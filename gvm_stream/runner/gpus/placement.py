@@ -7,18 +7,18 @@ from collections import Counter
 from collections.abc import Container, Iterator, Mapping, Sequence
 from importlib.util import find_spec
 
+from gvm_stream.common.gpu_info import Gpu as Gpu
+from gvm_stream.common.gpu_info import visible_gpus as visible_gpus
+from gvm_stream.common.processes.system import cpu_count, total_memory
 from gvm_stream.config import Config
 from gvm_stream.config.printing import toml_value
 from gvm_stream.dependencies.installed import install_advice
 from gvm_stream.errors import ConfigError
-from gvm_stream.gpu_info import Gpu as Gpu
-from gvm_stream.gpu_info import visible_gpus as visible_gpus
-from gvm_stream.processes.system import cpu_count, total_memory
 from gvm_stream.runner.gpus.assignment import DoesNotFit
 from gvm_stream.runner.gpus.assignment import Placement as Placement
 from gvm_stream.runner.gpus.fitting import Keys, changed, faster_division, fit
 from gvm_stream.runner.gpus.free_memory import assign_free
-from gvm_stream.sizing.memory_needs import VLLM_SHARE, Shape, engine_devices, shape_of
+from gvm_stream.stream.sizing.memory_needs import VLLM_SHARE, Shape, engine_devices, shape_of
 
 LARGER = [(count, gib) for count in (1, 2, 4, 8) for gib in (24, 40, 80)]
 """Numbers and GiB of the GPUs that a refusal tries if no setting fits."""

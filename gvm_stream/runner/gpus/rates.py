@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from gvm_stream.common.gpu_info import BFLOAT16, FLOAT16, Gpu
 from gvm_stream.config import Config
-from gvm_stream.gpu_info import BFLOAT16, FLOAT16, Gpu
-from gvm_stream.sizing.memory_needs import DTYPE_BYTES, Shape, cache_bytes, engine_devices
+from gvm_stream.stream.sizing.memory_needs import DTYPE_BYTES, Shape, cache_bytes, engine_devices
 
 LAYER_TRAFFIC, SAMPLER_TRAFFIC = 138, 30
 """Bytes that operations other than products move for a token: per hidden and intermediate unit of a trained layer, and

@@ -7,13 +7,13 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
+from gvm_stream.common.gpu_info import Gpu
 from gvm_stream.config import Config
 from gvm_stream.errors import ConfigError
-from gvm_stream.gpu_info import Gpu
 from gvm_stream.runner.gpus.assignment import has_local_engines
 from gvm_stream.runner.gpus.fitting import PREFILL, Keys, changed, fit
 from gvm_stream.runner.gpus.free_memory import assign_free
-from gvm_stream.sizing.memory_needs import Shape
+from gvm_stream.stream.sizing.memory_needs import Shape
 
 DEVICE = "verifier.reward_model.device"
 LARGE = 300e6

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from gvm_stream.common.gpu_info import Gpu
 from gvm_stream.config import Config, step_budget
-from gvm_stream.gpu_info import Gpu
 from gvm_stream.runner.gpus.rates import ADAPTER_SLOWDOWN, PCIE, EngineRates, LearnerRates, Speeds, frozen_models
 from gvm_stream.runner.lengths import mean_length
-from gvm_stream.sizing.memory_needs import (
+from gvm_stream.stream.sizing.memory_needs import (
     DTYPE_BYTES,
     USABLE,
     VLLM_SHARE,

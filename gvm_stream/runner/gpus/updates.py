@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from gvm_stream.common.gpu_info import Gpu
 from gvm_stream.config import Config
-from gvm_stream.gpu_info import Gpu
 from gvm_stream.runner.gpus.rates import EngineRates, Speeds
 from gvm_stream.runner.gpus.timing import PASS_S, cached_by_running
-from gvm_stream.sizing.disk_needs import published_bytes
-from gvm_stream.sizing.memory_needs import Shape, trained_parameters, weight_bytes
-from gvm_stream.sizing.weights_folder import SharedMemory, in_shared_memory
+from gvm_stream.stream.sizing.disk_needs import published_bytes
+from gvm_stream.stream.sizing.memory_needs import Shape, trained_parameters, weight_bytes
+from gvm_stream.stream.sizing.weights_folder import SharedMemory, in_shared_memory
 
 COPY, MAPPED_COPY, WRITE = 3e9, 2e9, 1e9
 """Bytes per second with which one core copies or hashes, fills a reused file in shared memory, and writes a new file.

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from gvm_stream.common.gpu_info import Gpu
 from gvm_stream.config import Config, step_budget
 from gvm_stream.config.rules.engine import adapter_problem
-from gvm_stream.gpu_info import Gpu
 from gvm_stream.models.quantization import trained_on
 from gvm_stream.runner.gpus.fitting import LORA_RANK, changed
 from gvm_stream.runner.gpus.placement import shortage
@@ -14,7 +14,7 @@ from gvm_stream.runner.gpus.rates import ADAPTER_SLOWDOWN
 from gvm_stream.runner.gpus.timing import engine_seconds
 from gvm_stream.runner.lengths import mean_length
 from gvm_stream.runner.setup.draft import Draft
-from gvm_stream.sizing.memory_needs import Shape, weight_bytes
+from gvm_stream.stream.sizing.memory_needs import Shape, weight_bytes
 
 MERGING_SPEED = 1e9
 """Assumed bytes per second at which merged weights go from GPU to GPU through their file."""

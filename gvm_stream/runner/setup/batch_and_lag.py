@@ -10,9 +10,9 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
+from gvm_stream.common.gpu_info import Gpu
 from gvm_stream.config import Config, recommended, step_budget
 from gvm_stream.config.allocator_settings import capabilities_of
-from gvm_stream.gpu_info import Gpu
 from gvm_stream.runner.lengths import LONG_RESPONSES, REASONING_MEAN, mean_length
 from gvm_stream.runner.setup.draft import Draft
 from gvm_stream.runner.setup.gpu_settings import fitted_batch_seconds, rollouts_in_engines

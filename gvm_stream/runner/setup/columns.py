@@ -14,20 +14,20 @@ from gvm_stream.config import DataSection
 from gvm_stream.config.allocator_settings import allocator_settings
 from gvm_stream.config.data import CHOICES, ChoiceAnswer
 from gvm_stream.config.verifier import used_kinds
-from gvm_stream.data.choices import MEANINGS, answers_read, read_choices
-from gvm_stream.data.code_rows import HELPER_COLUMNS, LIVE_COLUMNS, TEST_COLUMNS
-from gvm_stream.data.columns import as_text, cell, listed, other_spellings
-from gvm_stream.data.files import Row
-from gvm_stream.data.images.layout import image_columns, image_parts
-from gvm_stream.data.prompts import Prompt
-from gvm_stream.data.row_sample import RowSample
-from gvm_stream.data.sources import read_rows
+from gvm_stream.config.wording import Detail
 from gvm_stream.errors import ConfigError, DataError
-from gvm_stream.runner.setup.answers import are_tests, verifier_given
 from gvm_stream.runner.setup.draft import Draft
-from gvm_stream.runner.setup.images import decide_images
+from gvm_stream.runner.setup.image_columns import decide_images
+from gvm_stream.runner.setup.verifier_choice import are_tests, verifier_given
+from gvm_stream.tasks.data.code_rows import HELPER_COLUMNS, LIVE_COLUMNS, TEST_COLUMNS
+from gvm_stream.tasks.data.columns import as_text, cell, listed, other_spellings
+from gvm_stream.tasks.data.json_files import Row
+from gvm_stream.tasks.data.multiple_choice import MEANINGS, answers_read, read_choices
+from gvm_stream.tasks.data.prompts import Prompt
+from gvm_stream.tasks.data.row_sample import RowSample
+from gvm_stream.tasks.data.sources import read_rows
+from gvm_stream.tasks.images.layout import image_columns, image_parts
 from gvm_stream.verify.reward_function import needs_gold
-from gvm_stream.wording import Detail
 
 ROWS = 1000
 """Size of the random sample of rows from which columns and verifier are chosen."""

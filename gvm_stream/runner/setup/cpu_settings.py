@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from gvm_stream.runner.setup.draft import Draft
 from gvm_stream.runner.setup.training import sharing_tokens
-from gvm_stream.sizing.memory_needs import DTYPE_BYTES, Shape, cache_bytes, layer_bytes
+from gvm_stream.stream.sizing.memory_needs import DTYPE_BYTES, Shape, cache_bytes, layer_bytes
 
 ACTIVATION_BYTES = 8
 """Bytes of activations for each parameter: half of what its weight, gradient and moments take."""

@@ -12,13 +12,13 @@ import msgspec
 
 from gvm_stream.config import DataSection
 from gvm_stream.config.data import FILES, TABLES
-from gvm_stream.data.columns import as_text, listed
-from gvm_stream.data.limits import first_rows
-from gvm_stream.data.sources import reading
-from gvm_stream.data.tables import sheet_names
 from gvm_stream.errors import ConfigError, DataError
 from gvm_stream.runner.setup.columns import ANSWERS, PROMPTS, ROWS, any_rows, find_column
 from gvm_stream.runner.setup.draft import Draft
+from gvm_stream.tasks.data.columns import as_text, listed
+from gvm_stream.tasks.data.csv_and_excel import sheet_names
+from gvm_stream.tasks.data.limits import first_rows
+from gvm_stream.tasks.data.sources import reading
 
 ANY_COLUMNS = tuple(map(str, range(64)))
 """Names under which the header of a table is read like any other row."""

@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from gvm_stream.common.gpu_info import visible_gpus
+from gvm_stream.common.processes.system import usable_cpus
 from gvm_stream.config import BUDGETS, Config, DataSection, VerifierSection
 from gvm_stream.config.data import prompt_sources
 from gvm_stream.config.engine import TINY, TRANSFORMERS_MAX_TOKENS, best_engine
@@ -20,38 +22,42 @@ from gvm_stream.config.rules import refuse
 from gvm_stream.config.rules.data import chat_template
 from gvm_stream.config.rules.engine import kept_message_mib, needs_bfloat16_on_vllm
 from gvm_stream.config.verifier import MODEL_KINDS, used_kinds
-from gvm_stream.data.check import Problem
-from gvm_stream.data.code_rows import LIVE_COLUMNS
-from gvm_stream.data.prepare import load_tokenizer
-from gvm_stream.data.prompts import Prompt
-from gvm_stream.data.row_sample import RowSample
-from gvm_stream.data.rows.prompt import read_prompt
-from gvm_stream.data.sources import RawRow, source_rows
-from gvm_stream.data.store import describe_bad_rows
+from gvm_stream.config.wording import Wording
 from gvm_stream.errors import DataError
-from gvm_stream.gpu_info import visible_gpus
 from gvm_stream.models.files import ADAPTER, read_settings, with_revision
-from gvm_stream.processes.system import usable_cpus
 from gvm_stream.runner.forecast import forecast
 from gvm_stream.runner.preflight import preflight
 from gvm_stream.runner.setup.adapters import decide_quantized, decide_updates
-from gvm_stream.runner.setup.answers import are_tests, decide_code, decide_limits, decide_verifier, verifier_given
 from gvm_stream.runner.setup.columns import ROWS, decide_columns, note_unused_columns
 from gvm_stream.runner.setup.cpu_settings import fit_to_cpu
 from gvm_stream.runner.setup.dataset import decide_source
 from gvm_stream.runner.setup.draft import Draft
 from gvm_stream.runner.setup.evaluation import decide_evaluation
-from gvm_stream.runner.setup.images import decide_by_keys, note_images
+from gvm_stream.runner.setup.image_columns import decide_by_keys, note_images
 from gvm_stream.runner.setup.pace import decide_pace
 from gvm_stream.runner.setup.split import decide_tasks
 from gvm_stream.runner.setup.survey import Survey
 from gvm_stream.runner.setup.token_limits import LONGEST_TOKENS, decide_lengths
 from gvm_stream.runner.setup.training import decide_training
+from gvm_stream.runner.setup.verifier_choice import (
+    are_tests,
+    decide_code,
+    decide_limits,
+    decide_verifier,
+    verifier_given,
+)
 from gvm_stream.runner.setup.workload import estimate_workload
-from gvm_stream.sizing.memory_needs import shape_of
-from gvm_stream.sizing.weights_folder import SharedMemory
+from gvm_stream.stream.sizing.memory_needs import shape_of
+from gvm_stream.stream.sizing.weights_folder import SharedMemory
+from gvm_stream.tasks.data.code_rows import LIVE_COLUMNS
+from gvm_stream.tasks.data.prepare import load_tokenizer
+from gvm_stream.tasks.data.prompt_store import describe_bad_rows
+from gvm_stream.tasks.data.prompts import Prompt
+from gvm_stream.tasks.data.row_check import Problem
+from gvm_stream.tasks.data.row_sample import RowSample
+from gvm_stream.tasks.data.rows.prompt import read_prompt
+from gvm_stream.tasks.data.sources import RawRow, source_rows
 from gvm_stream.verify.code import shared_sandbox
-from gvm_stream.wording import Wording
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -219,7 +225,7 @@ def decide_machine(draft: Draft, size: int, gpus: int) -> None:
 def _prefer_shared_prefixes(draft: Draft, source: str) -> None:
     """Take the transformers engine in the place of vLLM where it is faster on a CPU."""
     from gvm_stream.models.loading import load_skeleton
-    from gvm_stream.models.sharing import sharing_problem
+    from gvm_stream.models.prefix_sharing import sharing_problem
     from gvm_stream.producers.engines.transformers.slots import attends_to_all
 
     config = draft.config()

@@ -9,11 +9,11 @@ from dataclasses import dataclass, replace
 
 from gvm_stream.config import Config, EvalSection
 from gvm_stream.config.verifier import used_kinds
-from gvm_stream.heldout_scores import Z95
+from gvm_stream.config.wording import Detail
 from gvm_stream.methods.whole_groups import MIN_GROUP
 from gvm_stream.runner.setup.draft import Draft
 from gvm_stream.runner.setup.workload import Workload
-from gvm_stream.wording import Detail
+from gvm_stream.stream.report.heldout_scores import Z95
 
 SHARE, CURVE_SHARE = 0.25, 0.1
 """Greatest share of a run for all evaluations, and for those between the first and the last."""

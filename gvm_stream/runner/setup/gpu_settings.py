@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from gvm_stream.common.gpu_info import BFLOAT16, FLOAT16, OLDEST_FOR_VLLM, Gpu
+from gvm_stream.common.processes.system import total_memory, usable_cpus
 from gvm_stream.config import Config
 from gvm_stream.config.printing import toml_value
-from gvm_stream.gpu_info import BFLOAT16, FLOAT16, OLDEST_FOR_VLLM, Gpu
-from gvm_stream.processes.system import total_memory, usable_cpus
 from gvm_stream.runner.gpus.assignment import vllm_problem
 from gvm_stream.runner.gpus.fitting import (
     PREFILL,
@@ -23,7 +23,7 @@ from gvm_stream.runner.gpus.placement import names_of, place, shortage
 from gvm_stream.runner.gpus.reward_models import DEVICE, fit_with_reward_models
 from gvm_stream.runner.gpus.timing import BatchSeconds, running_rollouts, shares_gpus
 from gvm_stream.runner.setup.draft import Draft
-from gvm_stream.sizing.memory_needs import shape_of
+from gvm_stream.stream.sizing.memory_needs import shape_of
 
 REASONS = {
     "model.dtype": "nothing fits in float32",

@@ -5,15 +5,15 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from gvm_stream.gpu_info import Gpu
+from gvm_stream.common.gpu_info import Gpu
 from gvm_stream.runner.gpus.fitting import changed
 from gvm_stream.runner.gpus.timing import BatchSeconds, shares_gpus
 from gvm_stream.runner.gpus.updates import UpdateSeconds
 from gvm_stream.runner.setup.batch_and_lag import LAG, greatest_lag, learning_time
 from gvm_stream.runner.setup.draft import Draft
 from gvm_stream.runner.setup.workload import estimate_workload
-from gvm_stream.sizing.memory_needs import Shape
-from gvm_stream.sizing.weights_folder import SharedMemory
+from gvm_stream.stream.sizing.memory_needs import Shape
+from gvm_stream.stream.sizing.weights_folder import SharedMemory
 
 UPDATE_SHARE = 0.05
 """Share of the time that weight updates may take, and so may recomputing the caches."""

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from gvm_stream.config.verifier import used_kinds
-from gvm_stream.data.split import FEW_PROMPTS
 from gvm_stream.errors import DataError
 from gvm_stream.runner.setup.draft import Draft
 from gvm_stream.runner.setup.survey import Survey
+from gvm_stream.tasks.data.heldout_split import FEW_PROMPTS
 
 HELD_OUT = 16
 """Number of held-out prompts that is enough for a small data set."""

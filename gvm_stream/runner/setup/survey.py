@@ -15,16 +15,16 @@ import numpy as np
 from gvm_stream.config import Config
 from gvm_stream.config.data import PromptSource, Split, prompt_sources
 from gvm_stream.config.verifier import used_kinds
-from gvm_stream.data.categories import Categories
-from gvm_stream.data.chat_template import PromptEncoder
-from gvm_stream.data.check import Problem, row_kinds
-from gvm_stream.data.duplicates import SEVERAL_ANSWERS, repeat_key, same_answers
-from gvm_stream.data.images.unused import UnusedImages
-from gvm_stream.data.prompts import BadRow, Prompt, label
-from gvm_stream.data.rows.prompt import read_prompt, read_prompts
-from gvm_stream.data.sources import RawRow, source_rows
-from gvm_stream.data.split import FEW_PROMPTS, checksum, task_of
-from gvm_stream.environments.tools.functions import data_with_tools
+from gvm_stream.tasks.data.categories import Categories
+from gvm_stream.tasks.data.chat_template import PromptEncoder
+from gvm_stream.tasks.data.duplicates import SEVERAL_ANSWERS, repeat_key, same_answers
+from gvm_stream.tasks.data.heldout_split import FEW_PROMPTS, checksum, task_of
+from gvm_stream.tasks.data.prompts import BadRow, Prompt, label
+from gvm_stream.tasks.data.row_check import Problem, row_kinds
+from gvm_stream.tasks.data.rows.prompt import read_prompt, read_prompts
+from gvm_stream.tasks.data.sources import RawRow, source_rows
+from gvm_stream.tasks.environments.tools.functions import data_with_tools
+from gvm_stream.tasks.images.unused import UnusedImages
 from gvm_stream.verify.code.gold import read_tests
 
 if TYPE_CHECKING:

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from gvm_stream.data.chat_template import PromptEncoder
-from gvm_stream.data.context_window import context_window
-from gvm_stream.data.prompts import Prompt
 from gvm_stream.errors import DataError
-from gvm_stream.runner.setup.answers import AnswerForm
 from gvm_stream.runner.setup.draft import Draft
 from gvm_stream.runner.setup.survey import MAX_ANSWER_CHARACTERS, Survey
+from gvm_stream.runner.setup.verifier_choice import AnswerForm
+from gvm_stream.tasks.data.chat_template import PromptEncoder
+from gvm_stream.tasks.data.context_window import context_window
+from gvm_stream.tasks.data.prompts import Prompt
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Sequence
 
+from gvm_stream.common.gpu_info import Gpu
 from gvm_stream.config import Config
-from gvm_stream.gpu_info import Gpu
 from gvm_stream.runner.setup.batch_and_lag import decide_pipeline
 from gvm_stream.runner.setup.draft import Draft
 from gvm_stream.runner.setup.gpu_settings import fit_to_gpus

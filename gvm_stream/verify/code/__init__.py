@@ -3,7 +3,7 @@
 from gvm_stream.verify.code.extract import extract_program
 from gvm_stream.verify.code.gold import CodeGold, StdioCase
 from gvm_stream.verify.code.jail_process import SandboxError
-from gvm_stream.verify.code.judge import readable_gold, shared_sandbox, verify_code
+from gvm_stream.verify.code.run_tests import readable_gold, shared_sandbox, verify_code
 from gvm_stream.verify.code.sandbox import ProgramExit, Sandbox
 
 __all__ = [

@@ -14,7 +14,7 @@ from typing import IO, Literal, NamedTuple
 
 from landlockpy import AccessFS, Ruleset, Scope
 
-from gvm_stream.processes.system import memory_file
+from gvm_stream.common.processes.system import memory_file
 from gvm_stream.verify.code.jail.runner import signal_failure
 from gvm_stream.verify.code.visible import libraries, readable_paths
 

@@ -12,8 +12,8 @@ from typing import Self
 
 import msgspec
 
+from gvm_stream.common.processes.system import memory_file
 from gvm_stream.config import CodeSection
-from gvm_stream.processes.system import memory_file
 from gvm_stream.verify.code.confinement import confinement
 from gvm_stream.verify.code.jail_process import GRACE_S, JailProcess, content, failure
 

@@ -12,7 +12,7 @@ import os
 import socket
 from collections.abc import Iterator
 
-from gvm_stream.processes.system import memory_file
+from gvm_stream.common.processes.system import memory_file
 from gvm_stream.verify.code.jail.kernel import PR_SET_DUMPABLE, PR_SET_PDEATHSIG
 
 HARMLESS = """

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from gvm_stream.config import MathSection
-from gvm_stream.verify.answers import UnreadableGold, unreadable
 from gvm_stream.verify.extraction.extract import LETTER, VALUE, Extraction, extract, gold_answer
 from gvm_stream.verify.math.compare import Comparison, compare, readable_gold
 from gvm_stream.verify.math.words import option
+from gvm_stream.verify.text_match import UnreadableGold, unreadable
 from gvm_stream.verify.verdict import Verdict, VerdictScored
 
 

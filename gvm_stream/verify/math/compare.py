@@ -25,18 +25,18 @@ from collections.abc import Callable, Sequence
 import msgspec
 
 from gvm_stream.config import MathSection
-from gvm_stream.verify.answers import UnreadableGold
 from gvm_stream.verify.extraction.normalise import gold_text, normalise, squeezed
 from gvm_stream.verify.extraction.units import split_unit
+from gvm_stream.verify.math.calculus import same_by_library
 from gvm_stream.verify.math.formulas.exact import TooBig
 from gvm_stream.verify.math.formulas.formula import read
 from gvm_stream.verify.math.formulas.meaning import Meaning
 from gvm_stream.verify.math.formulas.tokens import Unreadable, is_name, is_word
-from gvm_stream.verify.math.library import same_by_library
 from gvm_stream.verify.math.mixed_units import mixed_amount
 from gvm_stream.verify.math.numbers import plain, same_plain, without_commas
 from gvm_stream.verify.math.spoken import spoken_number
 from gvm_stream.verify.math.words import clock, opened, option, small_option, words
+from gvm_stream.verify.text_match import UnreadableGold
 
 _GENERALITY = re.compile(
     r"""[ ,;(]+ (?: (?:for\ (?:all|any|every|each)|\\forall) \ ?(?:(?:real|positive|natural|integer|number)s?\ )*

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from gvm_stream.config.verifier import VerifierSection, used_kinds
 from gvm_stream.errors import ConfigError
-from gvm_stream.verify.golds import alternatives
+from gvm_stream.verify.gold_answers import alternatives
 from gvm_stream.verify.parts.messages import PartCall
 from gvm_stream.verify.pool import VerifierPool
 from gvm_stream.verify.reward_function import function_forms
@@ -29,7 +29,7 @@ MADE_UP = (
 
 
 class JudgedPrompt(Protocol):
-    """The fields of a `data.prompts.Prompt` that a verifier gets."""
+    """The fields of a `tasks.data.prompts.Prompt` that a verifier gets."""
 
     @property
     def id(self) -> str: ...

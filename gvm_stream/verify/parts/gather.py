@@ -9,7 +9,7 @@ import anyio
 from msgspec.structs import replace
 
 from gvm_stream.config.verifier import FUNCTION, MODEL_KINDS, VerifierSection, functions_of, used_kinds
-from gvm_stream.verify.golds import alternatives
+from gvm_stream.verify.gold_answers import alternatives
 from gvm_stream.verify.parts.client import Ask
 from gvm_stream.verify.parts.messages import PartCall
 from gvm_stream.verify.verdict import GivenVerdict, Verdict, VerdictScored, VerifyItem

@@ -20,9 +20,9 @@ import msgspec
 import openai
 from cachetools import LRUCache
 
+from gvm_stream.common.credentials import hidden
+from gvm_stream.common.http_replies import ENCODINGS
 from gvm_stream.config.judges import JudgeSection, api_key, key_variable
-from gvm_stream.credentials import hidden
-from gvm_stream.http_replies import ENCODINGS
 from gvm_stream.verify.parts.conversation import without_system_role
 from gvm_stream.verify.parts.judge_prompt import messages_of, read_reply, response_format, task_of
 from gvm_stream.verify.parts.judge_reply import TRUNCATED, chat_reply, naming_filter

@@ -9,7 +9,7 @@ from typing import Annotated, Any
 
 import msgspec
 
-from gvm_stream.verify.golds import alternatives
+from gvm_stream.verify.gold_answers import alternatives
 from gvm_stream.verify.parts.conversation import conversation_of
 from gvm_stream.verify.verdict import VerifyItem
 

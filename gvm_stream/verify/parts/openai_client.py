@@ -9,8 +9,8 @@ from typing import Any
 
 from openai import DefaultAsyncHttpxClient
 
+from gvm_stream.common.http_replies import UnreadableReply, receive_body
 from gvm_stream.config.judges import is_openai
-from gvm_stream.http_replies import UnreadableReply, receive_body
 
 httpx: Any = import_module(DefaultAsyncHttpxClient.__mro__[1].__module__.partition(".")[0])
 """The HTTP library of the installed `openai`: httpx or httpx2."""

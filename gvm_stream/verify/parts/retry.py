@@ -17,8 +17,8 @@ from typing import TypeVar
 import anyio
 from tenacity import AsyncRetrying, RetryCallState, retry_if_result
 
-from gvm_stream.credentials import hidden
-from gvm_stream.verify.faults import Fault, fault_of_reply
+from gvm_stream.common.credentials import hidden
+from gvm_stream.verify.server_faults import Fault, fault_of_reply
 
 T = TypeVar("T")
 

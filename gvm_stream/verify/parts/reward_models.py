@@ -12,9 +12,9 @@ import torch
 from cachetools import LRUCache
 from transformers.utils.logging import disable_progress_bar
 
+from gvm_stream.common.processes.system import cpu_count
 from gvm_stream.config.judges import RewardModelSection
 from gvm_stream.models.kernels import avoid_cudnn_attention
-from gvm_stream.processes.system import cpu_count
 from gvm_stream.verify.parts.classifier import Classifier
 from gvm_stream.verify.parts.classifier_inputs import Row
 from gvm_stream.verify.parts.messages import PartResult

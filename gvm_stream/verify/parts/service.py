@@ -22,10 +22,10 @@ from gvm_stream.config import VerifierSection
 from gvm_stream.config.verifier import FUNCTION, named_keys
 from gvm_stream.dependencies.unmatched import hide_unmatched
 from gvm_stream.errors import ConfigError
-from gvm_stream.verify.external import HttpVerifier, awaited_function
 from gvm_stream.verify.frames import HEADER, content_length, frame, frame_without_secrets
-from gvm_stream.verify.golds import require_settings
+from gvm_stream.verify.gold_answers import require_settings
 from gvm_stream.verify.parts.messages import Greeting, PartCall, PartResult, Service, time_limit
+from gvm_stream.verify.python_and_http import HttpVerifier, awaited_function
 from gvm_stream.verify.verdict import TIMEOUT, VerifyItem, failed
 
 Handler = Callable[[Sequence[VerifyItem]], Awaitable[PartResult]]

@@ -45,7 +45,7 @@ def _tagged(value: object) -> object:
 
 def _untagged(found: dict[str, Any]) -> object:
     if found.get(TAG) == "image":
-        from gvm_stream.images.lazy import LazyImage
+        from gvm_stream.verify.reward.lazy_image import LazyImage
 
         return LazyImage(found["value"])
     kind = _BY_NAME.get(str(found.get(TAG)))

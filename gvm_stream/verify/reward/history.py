@@ -6,9 +6,9 @@ from collections.abc import Mapping
 
 import msgspec
 
+from gvm_stream.common.reward_signal import MAX_PARTS
 from gvm_stream.config import Config, VerifierSection
 from gvm_stream.config.verifier import MODEL_KINDS, used_kinds
-from gvm_stream.reward_signal import MAX_PARTS
 
 GUESSED = (
     "the rewards are graded and do not say what a success is, so at least 0.5 counts as one (in the part for "

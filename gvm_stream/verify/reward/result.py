@@ -6,8 +6,8 @@ import math
 import numbers
 from collections.abc import Mapping
 
-from gvm_stream.credentials import hidden
-from gvm_stream.reward_signal import MAX_EXPLANATION
+from gvm_stream.common.credentials import hidden
+from gvm_stream.common.reward_signal import MAX_EXPLANATION
 from gvm_stream.verify.verdict import Verdict, VerdictScored, VerdictUnscorable
 
 REASONS = ("reason", "reasoning", "explanation")

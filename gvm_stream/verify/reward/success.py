@@ -8,8 +8,8 @@ from itertools import islice
 
 from msgspec.structs import replace
 
+from gvm_stream.common.reward_signal import CORRECTNESS, MAX_PART_NAME, MAX_PARTS, SUCCESS_REWARD, deciding_parts
 from gvm_stream.config.verifier import ANSWER_KINDS, FUNCTION, VerifierSection, functions_of
-from gvm_stream.reward_signal import CORRECTNESS, MAX_PART_NAME, MAX_PARTS, SUCCESS_REWARD, deciding_parts
 from gvm_stream.verify.verdict import Verdict, VerdictScored, VerdictUnscorable
 
 _UNAMBIGUOUS = (-1, 0, 1)

@@ -11,7 +11,7 @@ import pytest
 from gvm_stream.allocator import BatchAllocator, Features, Log, Mean, OnlineAllocator, Rollouts, Settings, Unscorable
 from gvm_stream.allocator.selection.states import HOPELESS
 from gvm_stream.allocator.statistics.reward_scale import RecentRewards
-from gvm_stream.reward_signal import GroupRewards
+from gvm_stream.common.reward_signal import GroupRewards
 from tests.support.allocator_host import run_steps, scored
 
 PROMPTS = 1200

@@ -16,7 +16,7 @@ from gvm_stream.allocator.adaptive.rule import SLACK, TargetRule
 from gvm_stream.allocator.adaptive.subsampling import Subsampling
 from gvm_stream.allocator.adaptive.variance import PromptEvidence
 from gvm_stream.allocator.open_group import OpenGroup, PlannedGroup
-from gvm_stream.reward_signal import GroupRewards
+from gvm_stream.common.reward_signal import GroupRewards
 from tests.support.adaptive_rule import adaptive, bandit, ends, number
 from tests.support.allocator_host import run_steps, scored, state
 

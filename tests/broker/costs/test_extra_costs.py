@@ -4,9 +4,9 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
-from gvm_stream.broker.recovery import initial_state, recover
+from gvm_stream.broker.migrate.journal import as_written
+from gvm_stream.broker.resume.recovery import initial_state, recover
 from gvm_stream.config.judges import JudgeSection
-from gvm_stream.migrate.journal import as_written
 from tests.support.desk import Desk, producer
 from tests.support.scripted_peers import config, prompt_set, rollout_of
 

@@ -6,9 +6,9 @@ import msgspec
 import pytest
 
 from gvm_stream.broker.costs.meter import CostMeter
-from gvm_stream.broker.journal import CostsMeasured, decode_entry
-from gvm_stream.broker.recovery import initial_state, recover
-from gvm_stream.wire import messages as m
+from gvm_stream.broker.resume.recovery import initial_state, recover
+from gvm_stream.broker.storage.journal import CostsMeasured, decode_entry
+from gvm_stream.stream.protocol import messages as m
 from tests.support.desk import Desk, producer
 from tests.support.scripted_peers import config, done, prompt_set, rollout_of
 

@@ -3,7 +3,7 @@
 import numpy as np
 
 from gvm_stream.broker.costs.prefixes import unshared_tokens
-from gvm_stream.data.prompts import Prompt
+from gvm_stream.tasks.data.prompts import Prompt
 
 
 def unshared(rows, batch):

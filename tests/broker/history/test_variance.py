@@ -10,9 +10,9 @@ from msgspec.structs import replace
 from gvm_stream.allocator.monitoring.same_cost import UniformGroups
 from gvm_stream.allocator.monitoring.sampling import VarianceMeter
 from gvm_stream.broker.history.variance import VarianceHistory
-from gvm_stream.display.allocation import summary_rows, variance_rows
-from gvm_stream.display.report.variance import variance_charts, variance_verdicts
-from gvm_stream.wire.messages import MeasuredVariance
+from gvm_stream.runner.display.allocation import summary_rows, variance_rows
+from gvm_stream.runner.display.report.variance import variance_charts, variance_verdicts
+from gvm_stream.stream.protocol.messages import MeasuredVariance
 from tests.support import scripted_peers as peers
 
 

@@ -5,9 +5,9 @@ import json
 import pytest
 
 from gvm_stream.commands.eval import evaluate
+from gvm_stream.common.gpu_info import Gpu
 from gvm_stream.config.file import load_config
 from gvm_stream.errors import ConfigError
-from gvm_stream.gpu_info import Gpu
 from gvm_stream.methods import float16_suits
 from gvm_stream.models.dtypes import OVERFLOWING
 from tests.support.rules import check_models
@@ -36,7 +36,7 @@ def config_with(folder, settings, overrides):
 )
 def test_auto_follows_the_oldest_card_and_the_model(tmp_path, monkeypatch, capabilities, settings, dtype):
     gpus = [Gpu(str(number), "card", 16 << 30, capability) for number, capability in enumerate(capabilities)]
-    monkeypatch.setattr("gvm_stream.gpu_info.visible_gpus", lambda: gpus)
+    monkeypatch.setattr("gvm_stream.common.gpu_info.visible_gpus", lambda: gpus)
     config = config_with(tmp_path, settings, {"learner.device": "cuda"})
     assert config.model.dtype == dtype
     assert "model.dtype" in config.by_host

@@ -17,10 +17,10 @@ from gvm_stream.config import LearnerSection
 from gvm_stream.config.rules import refuse
 from gvm_stream.config.rules.learner import optimisation
 from gvm_stream.errors import ConfigError
+from gvm_stream.learner.distributed.ranks import join_ranks
 from gvm_stream.learner.optimizers import adamw_8bit
 from gvm_stream.learner.optimizers.choice import make_optimizers
 from gvm_stream.learner.optimizers.together import Optimizers
-from gvm_stream.learner.ranks import join_ranks
 from tests.support import forks
 
 SETTINGS = {"lr": 1e-2, "betas": (0.8, 0.99), "weight_decay": 0.1}

@@ -9,9 +9,9 @@ from torch import Tensor
 
 from gvm_stream.allocator.types import Disposition
 from gvm_stream.config import LearnerSection
-from gvm_stream.learner.gradient_noise import GradientNoise
 from gvm_stream.learner.optimizers.agreement import GradientAgreement
 from gvm_stream.learner.trainer import Trainer
+from gvm_stream.learner.variance.gradient_noise import GradientNoise
 from tests.support.training import group, make_config, make_model, rollout
 
 

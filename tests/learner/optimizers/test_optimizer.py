@@ -7,10 +7,10 @@ import torch
 from torch import nn
 
 from gvm_stream.config import LearnerSection
+from gvm_stream.learner.learning_rate.lr_schedule import rate_scale
 from gvm_stream.learner.optimizers.adamw import make_optimizer
 from gvm_stream.learner.optimizers.choice import make_optimizers
-from gvm_stream.learner.optimizers.clipping import clip_gradient
-from gvm_stream.learner.optimizers.lr_schedule import rate_scale
+from gvm_stream.learner.optimizers.gradient_clipping import clip_gradient
 from tests.support.tiny_models import FAMILIES, tiny_model
 
 

@@ -1,6 +1,6 @@
 import pytest
 
-from gvm_stream.images.store import IMAGES
+from gvm_stream.tasks.images.store import IMAGES
 from tests.support.families import VISION_FAMILIES, save_family
 from tests.support.vision import Seeing
 

@@ -9,9 +9,9 @@ import pytest
 import torch
 
 from gvm_stream.errors import ModelError
-from gvm_stream.learner.distributed import weights_of
+from gvm_stream.learner.distributed.sharding import weights_of
 from gvm_stream.learner.model import load_model
-from gvm_stream.learner.publisher import canary_of, rounding_of
+from gvm_stream.learner.publishing.publisher import canary_of, rounding_of
 from gvm_stream.models.vision.hooks import hook_images
 from gvm_stream.models.vision.processor import PromptImages
 from gvm_stream.producers.engine_thread import difference_from

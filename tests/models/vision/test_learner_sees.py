@@ -10,13 +10,13 @@ import torch
 
 from gvm_stream.config.file import parse_config
 from gvm_stream.errors import ConfigError, ModelError
+from gvm_stream.learner.distributed.ranks import Ranks
 from gvm_stream.learner.model import load_and_shard
-from gvm_stream.learner.ranks import Ranks
 from gvm_stream.methods import load_methods
 from gvm_stream.methods.pgpo import Pgpo
 from gvm_stream.models.forward import response_logprobs
 from gvm_stream.models.packing import micro_batch
-from gvm_stream.models.sharing import hook_attention
+from gvm_stream.models.prefix_sharing import hook_attention
 from gvm_stream.models.vision.encoder import VisionEncoder, encoder_modules
 from gvm_stream.models.vision.hooks import layout_argument
 from gvm_stream.models.vision.processor import PromptImages

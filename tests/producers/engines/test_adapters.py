@@ -19,7 +19,7 @@ from gvm_stream.models.loading import load_base
 from gvm_stream.producers import main
 from gvm_stream.producers.head_start import HeadStart
 from gvm_stream.producers.quantized_base import quantized_base
-from gvm_stream.weights.adapter_file import write_adapter_folder
+from gvm_stream.stream.weights.adapter_file import write_adapter_folder
 from tests.support.adapters import RANK, Adapted
 from tests.support.families import FAMILIES, VISION_FAMILIES, save_family
 from tests.support.tiny_models import random_prompts, requests_for, run

@@ -17,8 +17,8 @@ from transformers import AutoModelForCausalLM, DynamicCache
 
 from gvm_stream.errors import ConfigError, ModelError, WeightsError
 from gvm_stream.producers.engines.base import Completion, Engine, Int32, Request
-from gvm_stream.weights.causal_lm import expected_shapes
-from gvm_stream.weights.files import checksum
+from gvm_stream.stream.weights.causal_lm import expected_shapes
+from gvm_stream.stream.weights.checksums import checksum
 from tests.support import ROOT, forks
 from tests.support.asynchronous_vllm import scheduling_as_on_a_gpu
 from tests.support.stream_processes import free_address
@@ -225,7 +225,7 @@ def test_an_update_reaches_an_output_layer_that_is_tied_to_the_embedding(tmp_pat
 def test_only_modules_with_a_changed_tensor_are_loaded(
     model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from gvm_stream.weights.vllm_transfer import GvmTransfer
+    from gvm_stream.stream.weights.vllm_transfer import GvmTransfer
     from tests.support.shared_vllm import shared_engine
 
     loaded: list[list[str]] = []

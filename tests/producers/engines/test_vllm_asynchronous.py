@@ -18,7 +18,7 @@ from gvm_stream.errors import WeightsError
 from gvm_stream.producers import main
 from gvm_stream.producers.engines.base import Completion, Engine, Request
 from gvm_stream.producers.engines.vllm.server_engine import VllmServerEngine
-from gvm_stream.weights.causal_lm import expected_shapes
+from gvm_stream.stream.weights.causal_lm import expected_shapes
 from tests.support.adapters import RANK, Adapted
 from tests.support.asynchronous_vllm import scheduling_as_on_a_gpu
 from tests.support.families import save_family

@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from gvm_stream.runner.gpus.assignment import MAX_HEAD_BYTES
-from gvm_stream.sizing.memory_needs import DTYPE_BYTES
+from gvm_stream.stream.sizing.memory_needs import DTYPE_BYTES
 from tests.support import ROOT, forks
 
 pytestmark = pytest.mark.vllm

@@ -18,13 +18,13 @@ import pytest
 import torch
 
 from gvm_stream.errors import ModelError
-from gvm_stream.images.ids import PROBE, image_ids
+from gvm_stream.models.vision.image_ids import PROBE, image_ids
 from gvm_stream.models.vision.processor import PromptImages
 from gvm_stream.producers.engines.base import Completion, Engine
 from gvm_stream.producers.engines.vllm import server_images
 from gvm_stream.producers.engines.vllm.server_engine import VllmServerEngine
 from gvm_stream.producers.engines.vllm.tiles import EXTENSION
-from gvm_stream.weights.causal_lm import expected_shapes
+from gvm_stream.stream.weights.causal_lm import expected_shapes
 from tests.support.families import VISION_FAMILIES, VOCABULARY, save_family
 from tests.support.tiny_models import requests_for, run
 from tests.support.vision import Seeing, picture

@@ -22,7 +22,7 @@ from gvm_stream.errors import ModelError, WeightsError
 from gvm_stream.producers.engines.base import Request
 from gvm_stream.producers.engines.vllm import server_client, server_engine
 from gvm_stream.producers.engines.vllm.server_engine import VllmServerEngine
-from gvm_stream.weights.causal_lm import expected_shapes
+from gvm_stream.stream.weights.causal_lm import expected_shapes
 from tests.support import forks
 from tests.support.packing import pack
 from tests.support.samples import sample, teacher_of

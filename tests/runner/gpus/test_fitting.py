@@ -18,7 +18,7 @@ from gvm_stream.runner.gpus.assignment import OFFLOADING_SHARE
 from gvm_stream.runner.gpus.fitting import changed
 from gvm_stream.runner.gpus.placement import division_advice, place, shortage
 from gvm_stream.runner.gpus.timing import BatchSeconds
-from gvm_stream.sizing.memory_needs import (
+from gvm_stream.stream.sizing.memory_needs import (
     Shape,
     cache_bytes,
     cache_rows,

@@ -13,7 +13,7 @@ from gvm_stream.config.file import load_config
 from gvm_stream.errors import ConfigError
 from gvm_stream.runner.gpus import placement
 from gvm_stream.runner.gpus.placement import Gpu, Placement, described, openmp_environment, place, visible_gpus
-from gvm_stream.sizing.memory_needs import Shape, layer_bytes, learner_memory, shape_of
+from gvm_stream.stream.sizing.memory_needs import Shape, layer_bytes, learner_memory, shape_of
 from tests.support import ROOT
 from tests.support.described_cards import drafted, environment, machine
 

@@ -3,10 +3,10 @@
 import pytest
 from transformers import LlamaConfig
 
+from gvm_stream.common.gpu_info import Gpu
 from gvm_stream.config.file import parse_config
-from gvm_stream.gpu_info import Gpu
 from gvm_stream.runner.gpus.reward_models import DEVICE, cpu_warnings, fit_with_reward_models
-from gvm_stream.sizing.memory_needs import shape_of
+from gvm_stream.stream.sizing.memory_needs import shape_of
 
 SMALL = {"hidden_size": 1024, "intermediate_size": 4096, "num_hidden_layers": 12, "num_attention_heads": 16}
 MEDIUM = SMALL | {"hidden_size": 2048, "num_hidden_layers": 14}

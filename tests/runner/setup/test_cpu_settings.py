@@ -5,7 +5,7 @@ import pytest
 from gvm_stream.runner.setup.cpu_settings import fit_to_cpu
 from gvm_stream.runner.setup.draft import Draft
 from gvm_stream.runner.setup.training import decide_training, sharing_tokens
-from gvm_stream.sizing.memory_needs import Shape, cache_bytes, cache_rows, engine_bytes, learner_memory
+from gvm_stream.stream.sizing.memory_needs import Shape, cache_bytes, cache_rows, engine_bytes, learner_memory
 
 SMOLLM2 = Shape(134_515_008, layers=30, hidden=576, intermediate=1536, keys=384, vocabulary=49_152, tied=True, heads=9)
 TOY = Shape(100_000, layers=2, hidden=64, intermediate=128, keys=64, vocabulary=256)

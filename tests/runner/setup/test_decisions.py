@@ -15,12 +15,12 @@ from gvm_stream.config.file import load_config
 from gvm_stream.config.recipes import RECIPES
 from gvm_stream.errors import ConfigError
 from gvm_stream.runner.gpus.placement import Gpu, place
-from gvm_stream.runner.setup.answers import form_of
 from gvm_stream.runner.setup.decisions import decide, decide_machine
 from gvm_stream.runner.setup.draft import Draft
 from gvm_stream.runner.setup.training import decide_training
-from gvm_stream.sizing.memory_needs import shape_of
-from gvm_stream.verify.rules import judge
+from gvm_stream.runner.setup.verifier_choice import form_of
+from gvm_stream.stream.sizing.memory_needs import shape_of
+from gvm_stream.verify.scoring import judge
 from gvm_stream.verify.verdict import VerifyItem
 from tests.support.code_data import prepared
 from tests.support.families import save_family

@@ -7,13 +7,13 @@ import pytest
 from msgspec.structs import replace
 
 from gvm_stream.config.file import load_config
-from gvm_stream.data.prompts import measured
-from gvm_stream.heldout_scores import paired_change
+from gvm_stream.config.wording import Detail
 from gvm_stream.runner.setup.decisions import decide
 from gvm_stream.runner.setup.draft import Draft
 from gvm_stream.runner.setup.evaluation import decide_evaluation
 from gvm_stream.runner.setup.workload import estimate_workload
-from gvm_stream.wording import Detail
+from gvm_stream.stream.report.heldout_scores import paired_change
+from gvm_stream.tasks.data.prompts import measured
 from tests.support.code_data import prepared
 from tests.support.init_command import MODEL
 

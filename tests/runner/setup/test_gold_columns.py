@@ -9,11 +9,11 @@ from gvm_stream.commands.doctor import content
 from gvm_stream.commands.verify.dataset import check_rows
 from gvm_stream.config import DataSection
 from gvm_stream.config.file import load_config
-from gvm_stream.data.check import read_answer
-from gvm_stream.data.sources import read_rows
 from gvm_stream.errors import DataError
 from gvm_stream.runner.setup.decisions import decide
-from gvm_stream.verify.rules import judge
+from gvm_stream.tasks.data.row_check import read_answer
+from gvm_stream.tasks.data.sources import read_rows
+from gvm_stream.verify.scoring import judge
 from gvm_stream.verify.verdict import VerifyItem
 from tests.support.code_data import prepared
 from tests.support.init_command import MODEL, init, table

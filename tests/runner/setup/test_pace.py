@@ -5,14 +5,14 @@ import shutil
 import pytest
 
 from gvm_stream.config.recipes import DEFAULT_RECIPE
-from gvm_stream.display import terminal
 from gvm_stream.runner import forecast
+from gvm_stream.runner.display import terminal
 from gvm_stream.runner.gpus.fitting import changed
 from gvm_stream.runner.gpus.timing import training_seconds
 from gvm_stream.runner.setup.decisions import decide
 from gvm_stream.runner.setup.evaluation import decide_evaluation
 from gvm_stream.runner.setup.workload import Workload
-from gvm_stream.sizing.memory_needs import shape_of
+from gvm_stream.stream.sizing.memory_needs import shape_of
 from tests.support import ROOT
 from tests.support.described_cards import QWEN, drafted, machine
 from tests.support.status_samples import status

@@ -5,12 +5,12 @@ import shutil
 
 import pytest
 
-from gvm_stream.data.chat_template import PromptEncoder
-from gvm_stream.data.store import left_out
 from gvm_stream.errors import DataError
 from gvm_stream.models.tokens import load_tokenizer
 from gvm_stream.runner.setup.decisions import decide
 from gvm_stream.runner.setup.survey import Survey
+from gvm_stream.tasks.data.chat_template import PromptEncoder
+from gvm_stream.tasks.data.prompt_store import left_out
 from tests.support import ROOT
 from tests.support.code_data import prepared
 from tests.support.init_command import MODEL

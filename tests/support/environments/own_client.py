@@ -3,7 +3,7 @@
 from openai import AsyncOpenAI
 from verifiers.v1.runtimes import ProgramResult
 
-from gvm_stream.environments.chat import Chat
+from gvm_stream.tasks.environments.chat_harness import Chat
 
 SUB_AGENT = {"X-ACP-Model-Request-ID": "request-1", "X-ACP-Agent-Session-ID": "helper"}
 

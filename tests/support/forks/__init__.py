@@ -23,15 +23,18 @@ from unittest.mock import patch
 
 import psutil
 
+from gvm_stream.common.forks.client import Started, fork_module, wait_for_imports
+from gvm_stream.common.forks.request import VARIABLE, process_attributes
 from gvm_stream.dependencies.unmatched import hide_unmatched
-from gvm_stream.forks.client import Started, fork_module, wait_for_imports
 from gvm_stream.forks.owner import MODULES, fork_server
-from gvm_stream.forks.request import VARIABLE, process_attributes
 from tests.support import ROOT
 from tests.support.process_tree import below
 
 TIMEOUT_S = 380
-WORKERS = [f"gvm_stream.environments.{name}" for name in ("worker", "agents.player", "tasksets", "chat")]
+WORKERS = [
+    f"gvm_stream.tasks.environments.{name}"
+    for name in ("worker", "agents.player", "verifiers_tasksets", "chat_harness")
+]
 WORKERS += ["verifiers.v1.tasksets", "openai.resources.chat"]
 TRL = (_release := os.environ.get("GVM_STREAM_TEST_TRL")) and ROOT / "build" / f"trl-{_release}"
 """The release that `make test-trl` has put on PYTHONPATH. A fork fails if it has imported another one."""

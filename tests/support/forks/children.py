@@ -14,8 +14,8 @@ from types import SimpleNamespace
 from torch.distributed.elastic.multiprocessing.subprocess_handler import subprocess_handler
 from torch.distributed.elastic.rendezvous import dynamic_rendezvous
 
-from gvm_stream.forks.become import become
-from gvm_stream.forks.request import ForkRequest
+from gvm_stream.common.forks.become import become
+from gvm_stream.common.forks.request import ForkRequest
 from gvm_stream.runner import launch
 
 

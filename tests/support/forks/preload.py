@@ -8,14 +8,14 @@ from importlib.util import find_spec
 from pathlib import Path
 from unittest.mock import patch
 
+from gvm_stream.common.forks.request import READ_LATE
 from gvm_stream.config.file import load_config
 from gvm_stream.dependencies.unmatched import CHILDREN
-from gvm_stream.forks.request import READ_LATE
 from tests.support import ROOT, gate
 from tests.support.forks import TRL
 
 for module in (
-    *("gvm_stream.api.train", "gvm_stream.commands.eval", "gvm_stream.display.report.page", "peft", "datasets"),
+    *("gvm_stream.api.train", "gvm_stream.commands.eval", "gvm_stream.runner.display.report.page", "peft", "datasets"),
     *("transformers.models.llama.modeling_llama", "torch.distributed.run", "tests.support.forks.children"),
     *["tabulate"] * bool(find_spec("tabulate")),  # torch imports it at every exit
     *["peft.tuners.lora.bnb"] * bool(find_spec("bitsandbytes")),
@@ -46,5 +46,5 @@ def customized(*arguments, **options):
 
 
 (first_program := patch("runpy.run_module", customized)).start()
-for module in ("owner", "import_path"):  # so such a file is no reason against forks
-    patch(f"gvm_stream.forks.{module}.start_up_hook", lambda _: "").start()
+for module in ("forks.owner", "common.forks.import_path"):  # so such a file is no reason against forks
+    patch(f"gvm_stream.{module}.start_up_hook", lambda _: "").start()

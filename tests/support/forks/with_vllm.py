@@ -3,8 +3,8 @@
 import os
 from importlib import import_module
 
+from gvm_stream.common.forks.request import VARIABLE
 from gvm_stream.dependencies.unmatched import allow_torchvision
-from gvm_stream.forks.request import VARIABLE
 from gvm_stream.producers.engines.vllm import environment
 
 environment.prepare()

@@ -2,13 +2,16 @@
 
 import sys
 
-from gvm_stream import config, gpu_info
+from gvm_stream import config
+from gvm_stream.common import gpu_info
 from gvm_stream.dependencies.unmatched import hide_unmatched
 
 hide_unmatched()
 config.available_device = lambda: "cuda"
 arguments = sys.orig_argv
-if not any(word == "allocator" or word.startswith(("gvm_stream.verify", "gvm_stream.weights")) for word in arguments):
+if not any(
+    word == "allocator" or word.startswith(("gvm_stream.verify", "gvm_stream.stream.weights")) for word in arguments
+):
     import torch
 
     gpus = gpu_info.visible_gpus()

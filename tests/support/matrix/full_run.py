@@ -15,15 +15,15 @@ import transformers
 from peft import PeftModel
 from safetensors.torch import load_file
 
-from gvm_stream.broker.resuming import SPOOL
-from gvm_stream.broker.sqlite_spool import batches_in
+from gvm_stream.broker.resume.allowed_changes import SPOOL
+from gvm_stream.broker.storage.sqlite_spool import batches_in
 from gvm_stream.config.file import load_config
-from gvm_stream.data.store import load_prompt_set
 from gvm_stream.models.quantization import bitsandbytes_arguments
 from gvm_stream.producers.engines.vllm.arguments import model_arguments
-from gvm_stream.weights.adapter_file import as_folder
-from gvm_stream.weights.canary import canary_logprobs, canary_tokens
-from gvm_stream.wire.images import run_images
+from gvm_stream.stream.protocol.image_client import run_images
+from gvm_stream.stream.weights.adapter_file import as_folder
+from gvm_stream.stream.weights.canary import canary_logprobs, canary_tokens
+from gvm_stream.tasks.data.prompt_store import load_prompt_set
 from tests.support.effort import effort
 from tests.support.families import FAMILIES, VISION_FAMILIES, VOCABULARY
 from tests.support.matrix.forks import TIMEOUT_S, Fork

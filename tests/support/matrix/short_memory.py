@@ -9,9 +9,9 @@ from gvm_stream.methods import LearnerMethod
 class ShortMemory(LearnerMethod):
     def setup(self, learner):
         if "RANK" in os.environ:  # a process of its own
-            from gvm_stream.learner import checkpointing
+            from gvm_stream.learner.checkpoints import schedule
 
-            checkpointing.available_memory = lambda: 0
+            schedule.available_memory = lambda: 0
 
     def loss_terms(self, terms, forward):
         import torch

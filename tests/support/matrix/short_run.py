@@ -13,16 +13,16 @@ from msgspec.structs import replace
 from gvm_stream.commands.eval_weights import as_whole_model
 from gvm_stream.config import Config
 from gvm_stream.config.file import load_config
-from gvm_stream.images.ids import PROBE
-from gvm_stream.learner.checkpoint import complete_checkpoints
+from gvm_stream.learner.checkpoints.save_and_load import complete_checkpoints
+from gvm_stream.learner.distributed.ranks import Ranks
 from gvm_stream.learner.loop import Learner
-from gvm_stream.learner.ranks import Ranks
-from gvm_stream.metrics import Metrics
+from gvm_stream.models.vision.image_ids import PROBE
 from gvm_stream.producers.engine_thread import difference_from
 from gvm_stream.producers.main import prepare_engine
 from gvm_stream.producers.self_test import self_test
 from gvm_stream.runner.preflight import preflight
-from gvm_stream.wire.images import run_images
+from gvm_stream.stream.metrics import Metrics
+from gvm_stream.stream.protocol.image_client import run_images
 from tests.support import training as small
 from tests.support.matrix.full_run import AGREEMENT, assert_readable
 from tests.support.matrix.rows import Row, write_config

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from gvm_stream.wire import messages as m
+from gvm_stream.stream.protocol import messages as m
 from tests.support.simulation.process import RUN, Peer
 
 OTHER_RUNS = (

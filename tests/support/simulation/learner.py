@@ -5,13 +5,13 @@ from __future__ import annotations
 import random
 from typing import NamedTuple
 
-from gvm_stream.learner.batch_plan import plan_batch
-from gvm_stream.learner.best import BestModel
+from gvm_stream.learner.checkpoints.best_model import BestModel
 from gvm_stream.learner.loss import TrainingObjective
+from gvm_stream.learner.step.batch_plan import plan_batch
 from gvm_stream.methods import load_methods
-from gvm_stream.weights.publish import publish
-from gvm_stream.wire import messages as m
-from gvm_stream.wire.samples import decode_group
+from gvm_stream.stream.protocol import messages as m
+from gvm_stream.stream.protocol.samples import decode_group
+from gvm_stream.stream.weights.publish import publish
 from tests.support.simulation.process import Peer
 
 

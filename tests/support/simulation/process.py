@@ -7,10 +7,10 @@ import math
 import msgspec
 
 from gvm_stream.broker.broker import Broker
-from gvm_stream.metrics import Metrics
-from gvm_stream.wire import messages as m
-from gvm_stream.wire.link import identity_of
-from gvm_stream.wire.payload import fill, frames_of, rollout_ids_of
+from gvm_stream.stream.metrics import Metrics
+from gvm_stream.stream.protocol import messages as m
+from gvm_stream.stream.protocol.link import identity_of
+from gvm_stream.stream.protocol.payload import fill, frames_of, rollout_ids_of
 
 RUN = m.RunIdentity(host="host", folder="/runs/own", stored_id="own", settings={"learner.lr": "1e-4"})
 

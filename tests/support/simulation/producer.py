@@ -6,8 +6,8 @@ import random
 import struct
 
 from gvm_stream.allocator.types import Cancelled, Failed, Scored, Unscorable
-from gvm_stream.wire import messages as m
-from gvm_stream.wire.payload import pack
+from gvm_stream.stream.protocol import messages as m
+from gvm_stream.stream.protocol.payload import pack
 from tests.support.simulation.process import Peer
 from tests.support.simulation.scenario import MAX_TOKENS
 

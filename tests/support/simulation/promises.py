@@ -8,9 +8,9 @@ import struct
 
 import msgspec
 
-from gvm_stream.broker.evaluation_schedule import pinned_version
-from gvm_stream.broker.recovery import initial_state, recover
-from gvm_stream.weights.files import published_path
+from gvm_stream.broker.evaluation.schedule import pinned_version
+from gvm_stream.broker.resume.recovery import initial_state, recover
+from gvm_stream.stream.weights.checksums import published_path
 from tests.support.simulation.producer import FAILING
 from tests.support.simulation.scenario import PROGRESS_S
 

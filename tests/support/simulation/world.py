@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from gvm_stream.wire.messages import Goodbye
+from gvm_stream.stream.protocol.messages import Goodbye
 from tests.support.scripted_peers import Disk, prompt_set
 from tests.support.simulation.intruder import Intruder
 from tests.support.simulation.learner import Learner

@@ -19,30 +19,30 @@ import trio
 
 from gvm_stream import train
 from gvm_stream.config import Config
-from gvm_stream.data import prepare
-from gvm_stream.data.prompts import PromptSet
-from gvm_stream.data.store import describe, load_prompt_set
 from gvm_stream.errors import DataError
-from gvm_stream.learner.batch_plan import plan_batch
+from gvm_stream.learner.distributed.ranks import Ranks
+from gvm_stream.learner.learning_rate.lr_schedule import rate_scale
 from gvm_stream.learner.loss import TrainingObjective
 from gvm_stream.learner.model import load_and_shard
-from gvm_stream.learner.optimizers.lr_schedule import rate_scale
-from gvm_stream.learner.ranks import Ranks
+from gvm_stream.learner.step.batch_plan import plan_batch
 from gvm_stream.learner.trainer import Trainer
 from gvm_stream.methods import load_methods
 from gvm_stream.models.tokens import load_tokenizer, response_decoder
 from gvm_stream.producers.engines.base import Request
-from gvm_stream.verify.external import awaited_function
+from gvm_stream.stream.protocol.messages import TrainGroup, TrainRollout
+from gvm_stream.stream.protocol.payload import CONTEXT, OBSERVED, Span
+from gvm_stream.stream.protocol.samples import decode_group
+from gvm_stream.tasks.data import prepare
+from gvm_stream.tasks.data.prompt_store import describe, load_prompt_set
+from gvm_stream.tasks.data.prompts import PromptSet
 from gvm_stream.verify.parts import comparing
 from gvm_stream.verify.parts.gather import parts_of
 from gvm_stream.verify.parts.messages import PartCall, PartResult
 from gvm_stream.verify.parts.reward_models import RewardModels
 from gvm_stream.verify.pool import VerifierPool
+from gvm_stream.verify.python_and_http import awaited_function
 from gvm_stream.verify.reward_function import function_forms
 from gvm_stream.verify.verdict import VerifyItem
-from gvm_stream.wire.messages import TrainGroup, TrainRollout
-from gvm_stream.wire.payload import CONTEXT, OBSERVED, Span
-from gvm_stream.wire.samples import decode_group
 from tests.support.trl_comparison.environments import MARK
 from tests.support.trl_comparison.episodes import play
 from tests.support.trl_comparison.objects import VOCABULARY

@@ -8,7 +8,7 @@ from gvm_stream.dependencies.unmatched import hide_unmatched
 
 hide_unmatched()
 engine._has_nccl = lambda device: True
-if {"producer", "gvm_stream.weights.nccl_sender"} & set(sys.orig_argv):
+if {"producer", "gvm_stream.stream.weights.nccl_sender"} & set(sys.orig_argv):
     from gvm_stream.producers.engines.vllm import environment
 
     environment.prepare()

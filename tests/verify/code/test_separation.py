@@ -5,7 +5,7 @@ import json
 import pytest
 
 from gvm_stream.verify.code.gold import read_tests
-from gvm_stream.verify.code.judge import JudgeTask
+from gvm_stream.verify.code.run_tests import JudgeTask
 from tests.support.programs import PATIENT, failure
 
 ANYTHING = """\

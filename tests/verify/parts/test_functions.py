@@ -4,10 +4,10 @@ import pytest
 import trio
 
 from gvm_stream.config import VerifierSection
-from gvm_stream.data.prompts import Prompt
 from gvm_stream.errors import ConfigError
-from gvm_stream.producers.groups import ComparisonWatch
-from gvm_stream.verify.output import MAX_BYTES
+from gvm_stream.producers.whole_groups import ComparisonWatch
+from gvm_stream.tasks.data.prompts import Prompt
+from gvm_stream.verify.captured_output import MAX_BYTES
 from gvm_stream.verify.parts.comparing import comparing_parts
 from gvm_stream.verify.pool import VerifierPool
 from gvm_stream.verify.verdict import VerifyItem

@@ -5,11 +5,11 @@ import asyncio
 import pytest
 from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
+from gvm_stream.common.gpu_info import Gpu
 from gvm_stream.config import VerifierSection
 from gvm_stream.config.file import parse_config
 from gvm_stream.config.judges import RewardModelSection
 from gvm_stream.errors import ConfigError
-from gvm_stream.gpu_info import Gpu
 from gvm_stream.runner.gpus.placement import place
 from gvm_stream.verify.blocking import BlockingVerifier
 from gvm_stream.verify.parts.classifier import Classifier, check_reward_models

@@ -15,7 +15,7 @@ from gvm_stream.models.vision.hooks import layout_argument, vision_of
 from gvm_stream.producers.engines.base import Int32
 from gvm_stream.producers.engines.transformers.row_table import RowTable
 from gvm_stream.producers.engines.transformers.slots import cache_argument
-from gvm_stream.weights.canary import canary_tokens
+from gvm_stream.stream.weights.canary import canary_tokens
 
 FILL_TOKENS = 8192
 """Maximum number of tokens, including padding, with which a cohort of several rows begins."""

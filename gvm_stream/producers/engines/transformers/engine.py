@@ -34,7 +34,7 @@ from gvm_stream.models.precision import fast_products
 from gvm_stream.models.vision.hooks import hook_images, layout_argument, vision_of
 from gvm_stream.models.vision.processor import PromptImages
 from gvm_stream.producers.engines.base import Completion, EngineLoad, Float32, Int32, Request
-from gvm_stream.producers.engines.budget import step_tokens
+from gvm_stream.producers.engines.prefill_budget import step_tokens
 from gvm_stream.producers.engines.requests import QueuedEngine, Running, completion_of, without_tokens
 from gvm_stream.producers.engines.transformers.branches import Branch, split
 from gvm_stream.producers.engines.transformers.cohorts import CohortRunner
@@ -44,9 +44,9 @@ from gvm_stream.producers.engines.transformers.row_table import RowTable
 from gvm_stream.producers.engines.transformers.sampling import draw_tokens
 from gvm_stream.producers.engines.transformers.slots import SlotRunner, attends_to_all
 from gvm_stream.producers.engines.transformers.truncation import truncate
-from gvm_stream.weights.adapter_file import AdapterLoader
-from gvm_stream.weights.canary import canary_logprobs
-from gvm_stream.weights.causal_lm import copy_weights, load_causal_lm
+from gvm_stream.stream.weights.adapter_file import AdapterLoader
+from gvm_stream.stream.weights.canary import canary_logprobs
+from gvm_stream.stream.weights.causal_lm import copy_weights, load_causal_lm
 
 REFILL_SHARE = 1 / 16
 """Free rows are filled as soon as this share of all slots can be filled, so that prefill runs in batches."""

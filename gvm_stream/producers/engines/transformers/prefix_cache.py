@@ -16,7 +16,7 @@ import numpy as np
 
 from gvm_stream.models.prefix_tree import Int64, PrefixTree
 from gvm_stream.producers.engines.base import Int32
-from gvm_stream.sizing.memory_needs import SHARERS
+from gvm_stream.stream.sizing.memory_needs import SHARERS
 
 MIN_SHARED = 16
 """Minimum length in tokens at which sharing a prefix is worth a second attention call."""

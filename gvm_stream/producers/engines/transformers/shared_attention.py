@@ -7,7 +7,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor, nn
 
-from gvm_stream.models.head import capped
+from gvm_stream.models.lm_head import capped
 from gvm_stream.producers.engines.transformers.slot_cache import SlotCache
 
 

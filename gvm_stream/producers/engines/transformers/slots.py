@@ -19,7 +19,7 @@ from transformers import PreTrainedModel
 from transformers.utils.generic import ModelOutput
 
 from gvm_stream.models.loading import text_model
-from gvm_stream.models.sharing import hook_attention, sharing_problem
+from gvm_stream.models.prefix_sharing import hook_attention, sharing_problem
 from gvm_stream.models.tree_attention import additive_mask, attends
 from gvm_stream.models.vision.hooks import vision_of
 from gvm_stream.models.vision.layout import as_nodes
@@ -28,7 +28,7 @@ from gvm_stream.producers.engines.transformers.prefix_cache import Prefill, Pref
 from gvm_stream.producers.engines.transformers.row_table import RowTable
 from gvm_stream.producers.engines.transformers.shared_attention import SharedAttention
 from gvm_stream.producers.engines.transformers.slot_cache import Filled, SlotCache
-from gvm_stream.sizing.memory_needs import shared_rows
+from gvm_stream.stream.sizing.memory_needs import shared_rows
 
 PREFILL_TOKENS, GPU_PREFILL_TOKENS = 256, 2048
 """Maximum number of tokens in one prefill pass. Each computes scores with all others, which the mask discards."""

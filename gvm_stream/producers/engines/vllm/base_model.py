@@ -15,7 +15,7 @@ from gvm_stream.models.files import copy_small_files
 from gvm_stream.models.loading import load_base, skeleton
 from gvm_stream.models.quantization import stored_quantization
 from gvm_stream.models.quantized_layers import dequantize
-from gvm_stream.weights.tensor_file import TensorStream
+from gvm_stream.stream.weights.tensor_file import TensorStream
 
 
 @contextmanager

@@ -32,15 +32,15 @@ from vllm.v1.engine import EngineCoreOutput, EngineCoreRequest, FinishReason
 from vllm.v1.engine.core_client import InprocClient
 from vllm.v1.request import Request as VllmRequest
 
+from gvm_stream.common.gpu_info import BFLOAT16, visible_gpus
 from gvm_stream.config import VLLM_TEMPERATURES, StreamSection
 from gvm_stream.config.rules import refuse
 from gvm_stream.config.rules.engine import VLLM_RANKS, vllm_options
 from gvm_stream.errors import ConfigError, DataError, ModelError, WeightsError
-from gvm_stream.gpu_info import BFLOAT16, visible_gpus
 from gvm_stream.models.dtypes import runs_in_float16
 from gvm_stream.models.vision.processor import PromptImages
 from gvm_stream.producers.engines.base import Completion, EngineLoad, Float32, Int32, Request
-from gvm_stream.producers.engines.budget import step_tokens
+from gvm_stream.producers.engines.prefill_budget import step_tokens
 from gvm_stream.producers.engines.requests import QueuedEngine, completion_of, without_tokens
 from gvm_stream.producers.engines.vllm.arguments import model_arguments
 from gvm_stream.producers.engines.vllm.base_model import base_for_vllm
@@ -54,12 +54,12 @@ from gvm_stream.producers.engines.vllm.pixels import (
     max_model_len,
     tile_size,
 )
-from gvm_stream.sizing.memory_needs import PREFILL_OPTION, VLLM_SHARE
-from gvm_stream.weights.adapter_file import AdapterHeader, as_folder, read_header
-from gvm_stream.weights.causal_lm import Shapes, check_weights_file, expected_shapes
-from gvm_stream.weights.nccl_receiver import NcclWeights
-from gvm_stream.weights.vllm_transfer import BACKEND, STILL_LOADED, register
-from gvm_stream.wire.weight_messages import CallName
+from gvm_stream.stream.protocol.weight_messages import CallName
+from gvm_stream.stream.sizing.memory_needs import PREFILL_OPTION, VLLM_SHARE
+from gvm_stream.stream.weights.adapter_file import AdapterHeader, as_folder, read_header
+from gvm_stream.stream.weights.causal_lm import Shapes, check_weights_file, expected_shapes
+from gvm_stream.stream.weights.nccl_receiver import NcclWeights
+from gvm_stream.stream.weights.vllm_transfer import BACKEND, STILL_LOADED, register
 
 ON_CPU = {"enforce_eager": True, "kv_cache_memory_bytes": 1 << 30, "block_size": 32}
 """Default arguments of `EngineArgs` on a machine without a GPU. Compilation takes minutes there, the cache would take

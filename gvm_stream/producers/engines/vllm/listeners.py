@@ -10,8 +10,8 @@ from collections.abc import Mapping
 from functools import cache
 from typing import Any
 
-from gvm_stream.weights.shared_folder import SharedFolder
-from gvm_stream.wire.loopback import keep_on_loopback
+from gvm_stream.stream.protocol.loopback import keep_on_loopback
+from gvm_stream.stream.weights.shared_folder import SharedFolder
 
 LONGEST_ROOT = 32
 """Length of the longest temporary folder that leaves room for vLLM's names in the 107 bytes of a socket's path."""

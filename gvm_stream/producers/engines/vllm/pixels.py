@@ -10,10 +10,10 @@ from weakref import WeakValueDictionary
 import numpy as np
 import numpy.typing as npt
 
-from gvm_stream.images.ids import PROBE
+from gvm_stream.models.vision.image_ids import PROBE
 from gvm_stream.models.vision.processor import PromptImages
 from gvm_stream.producers.engines.base import Int32
-from gvm_stream.weights.canary import LENGTH
+from gvm_stream.stream.weights.canary import LENGTH
 
 PIXEL_FIELDS = ("pixel_values", "pixel_attention_mask")
 """Fields that vLLM concatenates for a batch. It stacks the others, and keeps them on the CPU."""

@@ -16,15 +16,22 @@ import msgspec
 import numpy as np
 import trio
 
+from gvm_stream.common.credentials import hidden
+from gvm_stream.common.http_replies import (
+    ENCODINGS,
+    SERVER_BYTES,
+    UnreadableReply,
+    receive_body,
+    receive_lines,
+    scores_limit,
+)
 from gvm_stream.config.rules.engine import VLLM_RANKS
-from gvm_stream.credentials import hidden
 from gvm_stream.errors import ModelError
-from gvm_stream.http_replies import ENCODINGS, SERVER_BYTES, UnreadableReply, receive_body, receive_lines, scores_limit
 from gvm_stream.producers.engines.base import EngineLoad, Float32, Int32, Request
 from gvm_stream.producers.engines.vllm.kept import kept_of
 from gvm_stream.producers.engines.vllm.pixels import VllmPrompt
 from gvm_stream.producers.engines.vllm.server_images import content_of, flags_to_change, has_pixel_cache
-from gvm_stream.wire.weight_messages import CallName
+from gvm_stream.stream.protocol.weight_messages import CallName
 
 ANSWER_S = 30.0
 """Longest wait in seconds for the answer to a quick request. A server that takes longer counts as dead."""

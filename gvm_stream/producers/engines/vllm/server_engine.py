@@ -30,19 +30,19 @@ import trio
 
 from gvm_stream.config import VLLM_TEMPERATURES, StreamSection
 from gvm_stream.errors import DataError, ModelError, WeightsError
-from gvm_stream.images.ids import PROBE
+from gvm_stream.models.vision.image_ids import PROBE
 from gvm_stream.models.vision.processor import PromptImages
 from gvm_stream.producers.engines.base import Completion, EngineLoad, Float32, Int32, Request
 from gvm_stream.producers.engines.requests import QueuedEngine, completion_of, without_tokens
 from gvm_stream.producers.engines.vllm.kept import logprobs_for, wanted_logprobs
 from gvm_stream.producers.engines.vllm.pixels import VllmPrompt, VllmPrompts, max_model_len, tile_size
 from gvm_stream.producers.engines.vllm.server_client import API_KEY, StreamChunk, Unreachable, VllmServer
-from gvm_stream.weights.adapter_file import read_header
-from gvm_stream.weights.causal_lm import Shapes, check_weights_file
-from gvm_stream.weights.files import checksum
-from gvm_stream.weights.nccl_receiver import NcclWeights
-from gvm_stream.weights.vllm_adapter import FOLDER_PREFIX
-from gvm_stream.wire.payload import Span
+from gvm_stream.stream.protocol.payload import Span
+from gvm_stream.stream.weights.adapter_file import read_header
+from gvm_stream.stream.weights.causal_lm import Shapes, check_weights_file
+from gvm_stream.stream.weights.checksums import checksum
+from gvm_stream.stream.weights.nccl_receiver import NcclWeights
+from gvm_stream.stream.weights.vllm_adapter import FOLDER_PREFIX
 
 log = logging.getLogger(__name__)
 

@@ -1,0 +1,146 @@
+"""Compares the reward and the data of a run with those that it had when it was last started."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+
+from gvm_stream.broker.fingerprints.fingerprint import CODE, Fingerprint, checksum_of, file_checksum
+from gvm_stream.broker.fingerprints.sources import plain_checksum, source_fingerprint
+from gvm_stream.common.files import write_atomically
+from gvm_stream.config import Config
+from gvm_stream.config.data import prompt_sources
+from gvm_stream.config.verifier import functions_of
+
+FINGERPRINTS = Path("allocator") / "fingerprints.json"
+OF_PARTS, OF_ROWS = "parts:", "rows:"
+"""Prefixes of a `reward_code` that covers more than source files, and of one that marks corrected rows."""
+
+
+class RunFingerprints(msgspec.Struct, frozen=True):
+    """The content of `FINGERPRINTS`."""
+
+    reward_code: str
+    """Checksum by which the journal knows the reward. It stays until a part of the reward changes."""
+    plain: str
+    """Result of `plain_checksum`."""
+    reward: Fingerprint
+    prompts: str
+    """Checksum of the prepared prompts."""
+    data: dict[str, str]
+    """Checksums that the data files had when these prompts were prepared, by key."""
+
+    def save(self, folder: Path) -> None:
+        write_atomically(folder / FINGERPRINTS, msgspec.json.encode(self, order="deterministic"))
+
+
+class RunChanges(NamedTuple):
+    now: RunFingerprints
+    changed: list[str]
+    """Names of the parts of the reward that have changed."""
+    warnings: list[str]
+    """Sentences on what cannot be compared."""
+
+
+def code_paths(config: Config) -> list[str]:
+    """Return the import paths of the user's rewards, tools and agent, among names of built-in ones."""
+    functions = (path for path, _ in functions_of(config.verifier).values())
+    return [config.verifier.kind, *functions, *config.environment.tools, config.environment.agent]
+
+
+def fingerprints_of(config: Config, folder: Path) -> RunFingerprints:
+    """Return the fingerprints of a run that begins now."""
+    verifier, paths = config.verifier, code_paths(config)
+    reward = source_fingerprint(paths, _texts([verifier.function_kwargs, verifier.options]))
+    for path in verifier.reward_model.paths:
+        if os.path.isdir(path):
+            reward.add(Fingerprint({"the reward model": file_checksum(Path(path), model=True)}))
+        else:
+            reward.unknown.add(f"the reward model {path}")
+    outside = {
+        "the service at verifier.http.url": verifier.http.url,
+        "the judge at verifier.judge.url": verifier.judge.url,
+        f"the environment {config.environment.id}": config.environment.id,
+    }
+    reward.unknown |= {name for name, used in outside.items() if used}
+    plain = plain_checksum(paths)
+    code = plain if reward.parts in ({}, {CODE: plain}) else OF_PARTS + checksum_of(sorted(reward.parts.values()))
+    data = {key: file_checksum(Path(path)) for key, path in _data_paths(config).items() if os.path.exists(path)}
+    return RunFingerprints(code, plain, reward, file_checksum(folder / "prompts.msgpack"), data)
+
+
+def compare_with_run(config: Config, folder: Path) -> RunChanges:
+    """Compare with the run that has begun in `folder`. No file changes."""
+    now = fingerprints_of(config, folder)
+    before = _stored(folder, now)
+    changed, uncertain = now.reward.changed(before.reward), now.reward.uncertain(before.reward)
+    if now.reward.parts.keys() - {CODE} and not before.reward.parts.keys() - {CODE} and before.plain != now.plain:
+        changed = changed or [CODE] * bool(before.plain)  # an earlier release has saved the functions
+    code, data = now.reward_code if changed else before.reward_code or now.reward_code, before.data
+    if changed and not (folder / FINGERPRINTS).exists():  # the report may be outdated, so the journal decides
+        code = now.plain
+    if now.prompts != before.prompts:  # they were deleted, to be prepared again
+        data = now.data
+        if rows := [f"the rows of {key}" for key in data if before.data.get(key, data[key]) != data[key]]:
+            changed, code = changed + rows, OF_ROWS + checksum_of(code, data)
+    warnings = [*_data_warnings(config, folder, data)]
+    if not changed:
+        now.reward.parts = before.reward.parts | now.reward.parts  # a missing file may come back
+        if uncertain:
+            warnings.append(
+                f"cannot tell whether the reward has changed in {', '.join(uncertain)}; the run takes it for the same, "
+                "so begin a new run from a checkpoint if it is not"
+            )
+    return RunChanges(msgspec.structs.replace(now, reward_code=code, data=data), changed, warnings)
+
+
+def changed_data_files(config: Config, folder: Path) -> dict[str, str]:
+    """Return the paths, by their keys, of the data files that have changed since the run's prompts were prepared."""
+    before = _stored(folder, now := fingerprints_of(config, folder))
+    if now.prompts != before.prompts:  # they were deleted, to be prepared again
+        return {}
+    paths = _data_paths(config)
+    return {key: paths[key] for key, checksum in now.data.items() if before.data.get(key, checksum) != checksum}
+
+
+def _stored(folder: Path, now: RunFingerprints) -> RunFingerprints:
+    with suppress(OSError, msgspec.DecodeError):
+        return msgspec.json.decode((folder / FINGERPRINTS).read_bytes(), type=RunFingerprints)
+    # A run of an earlier release has the plain checksum in its journal, and in its report if it has written one.
+    plain = now.plain
+    with suppress(OSError, msgspec.DecodeError, KeyError, TypeError):
+        plain = msgspec.json.decode((folder / "report.json").read_bytes())["reward_code"] or plain
+    if ":" in plain:  # the file is lost
+        return RunFingerprints(plain, "", Fingerprint(), now.prompts, {})
+    parts = {CODE: plain} if now.reward.parts.get(CODE) == now.plain else {}
+    return RunFingerprints(now.plain, plain, Fingerprint(parts), now.prompts, {})
+
+
+def _data_paths(config: Config) -> dict[str, str]:
+    paths = {source.key: source.data.train for source in prompt_sources(config.data, "train")}
+    paths |= {source.key: source.data.heldout for source in prompt_sources(config.data, "heldout")}
+    return {key: path for key, path in paths.items() if path}
+
+
+def _data_warnings(config: Config, folder: Path, before: dict[str, str]) -> Iterator[str]:
+    kept = "the run keeps its stored rows, so begin a new run to train on others"
+    for key, path in _data_paths(config).items():
+        if key not in before and not _is_older(Path(path), folder / "prompts.msgpack"):
+            yield f'cannot tell whether {key} = "{path}" has changed; {kept}'
+    if config.data.images:
+        yield "cannot tell whether image files that the rows name have changed; the run keeps its stored images"
+
+
+def _is_older(file: Path, other: Path) -> bool:
+    return os.path.isfile(file) and os.path.isfile(other) and file.stat().st_mtime <= other.stat().st_mtime
+
+
+def _texts(value: object) -> list[str]:
+    if isinstance(value, dict | list | tuple):
+        return [text for item in (value.values() if isinstance(value, dict) else value) for text in _texts(item)]
+    return [value] if isinstance(value, str) else []

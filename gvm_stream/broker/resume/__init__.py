@@ -1,0 +1,1 @@
+"""Continues a stored run: which settings may change, and how its state is restored."""

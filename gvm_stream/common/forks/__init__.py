@@ -1,0 +1,1 @@
+"""How the fork server works. `gvm_stream.forks` starts it, and says which processes are forked."""

@@ -1,0 +1,1 @@
+"""When checkpoints are saved, how they are written, and which are kept."""

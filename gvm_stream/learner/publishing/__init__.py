@@ -1,0 +1,1 @@
+"""Publishes new weights for the producers."""

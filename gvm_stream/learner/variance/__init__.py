@@ -1,0 +1,1 @@
+"""Measures the variance and the noise of the gradient."""

@@ -1,1 +1,0 @@
-"""Reads what earlier versions have stored, and turns it into today's form. Only stored data needs this code."""

@@ -1,0 +1,118 @@
+"""The first screen of the report: whether the model learned, what allocation saved, which rows to check, and what to
+change next."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from gvm_stream.broker.history.suspects import CAUSES, REPORTED
+from gvm_stream.broker.history.verdict import RunFinding, RunVerdict, verdict_of
+from gvm_stream.runner.display import allocation
+from gvm_stream.runner.display.report.conclusions import Conclusion, Tone, allocation_helps, bottleneck
+from gvm_stream.runner.display.report.variance import variance_verdicts
+from gvm_stream.runner.display.terminal import counted
+from gvm_stream.runner.display.warnings import run_warnings
+from gvm_stream.stream.report.schema import RowToCheck, RunReport, rows_by_reason
+
+TONES: dict[RunFinding, Tone] = {RunFinding.IMPROVED: "good", RunFinding.WORSE: "bad"}
+SHOWN_ROWS, SHOWN_CHARACTERS = 3, 40
+NO_SAVING = "One run cannot tell what it would have cost without allocation. `gvm-stream compare FILE` measures that."
+
+
+def answers(report: RunReport) -> list[Conclusion]:
+    verdict = verdict_of(report)
+    return [learned(verdict), saved(report), rows_to_check(report), next_change(report, verdict)]
+
+
+def learned(verdict: RunVerdict) -> Conclusion:
+    return Conclusion(
+        "Did it learn?",
+        verdict.finding.value,
+        TONES.get(verdict.finding, "unclear"),
+        f"{_sentence(verdict.evidence)} {verdict.note}".strip(),
+        points=[_sentence(score) for score in verdict.other_scores],
+    )
+
+
+def saved(report: RunReport) -> Conclusion:
+    """A single run can measure signal and noise against its control groups, but not how fast it would have learned
+    without allocation."""
+    gain, points = allocation_helps(report), []
+    variance = allocation.overall_variance(report)
+    if variance and variance.same_cost and (measured := allocation.measured(variance.same_cost)):
+        points.append(f"The gradient's sampling variance was {measured} times that of uniform groups at the same cost.")
+    tokens = report["tokens"]
+    if left_out := tokens.get("left_out"):
+        share = left_out / (left_out + tokens["trained"])
+        points.append(f"Subsampling spared the learner {share:.0%} of the tokens that had a gradient.")
+    is_uniform = report["allocation"]["policy"] == "uniform"
+    return gain._replace(points=points, advice="" if is_uniform else NO_SAVING)
+
+
+def rows_to_check(report: RunReport) -> Conclusion:
+    question, rows = "Which rows need a look?", report.get("rows_to_check")
+    unused = sum(number for reason, number in rows_by_reason(report).items() if reason != "not_evaluated")
+    advice = f"{counted(unused, 'row')} of the data had to be left out or changed; see Rows, below." if unused else ""
+    if rows is None:
+        return Conclusion(question, "Not recorded", "unclear", "The report is of an earlier version.", advice)
+    suspect = [row for row in rows if row["cause"] != "hard"]
+    if not suspect:
+        text = "No row was set aside, and no gold answer looks wrong."
+        if rows:
+            text += " Those that were never solved are under Rows, below."
+        return Conclusion(question, "No row stands out", "unclear" if unused else "good", text, advice)
+    causes, reasons = Counter(row["cause"] for row in suspect), []
+    if causes["set_aside"]:
+        reasons.append(f"{causes['set_aside']} had to be set aside.")
+    if causes["wrong_gold"]:
+        reasons.append(f"In {causes['wrong_gold']}, the model insists on another answer: it or the gold is wrong.")
+    return Conclusion(
+        question,
+        f"{REPORTED} rows or more" if len(suspect) == REPORTED else counted(len(suspect), "row"),
+        "unclear",
+        " ".join(reasons),
+        f"{advice} `gvm-stream prompts` lists all rows.".strip(),
+        [_row_in_words(row) for row in suspect[:SHOWN_ROWS]],
+    )
+
+
+def _row_in_words(row: RowToCheck) -> str:
+    def quoted(text: str) -> str:
+        return f"“{text[:SHOWN_CHARACTERS]}…”" if len(text) > SHOWN_CHARACTERS else f"“{text}”"
+
+    start = f"{row['id']}, {quoted(row['prompt'])}"
+    if row["cause"] == "wrong_gold":
+        return f"{start}: the gold is {quoted(row['answer'])}, the model says {quoted(row['rejected_answer'] or '')}"
+    return f"{start}: {CAUSES[row['cause']]}, since {row['why']}"
+
+
+def next_change(report: RunReport, verdict: RunVerdict) -> Conclusion:
+    """Faults come first. Advice on allocation and speed would only distract from them."""
+    question = "What should change next?"
+    warnings = [_sentence(f"{label}: {text}") for label, text in run_warnings(report, verdict)]
+    advice = [verdict.advice] if verdict.advice else []
+    if report["outcome"] == "failed":
+        resume = "If the run has kept its state, `gvm-stream run --resume` then continues it."
+        points = [_sentence(report["reason"]), *warnings, *advice]
+        return Conclusion(question, "Mend what stopped the run", "bad", "", resume, points)
+    if verdict.finding is RunFinding.WORSE:
+        return Conclusion(question, "Mend the cause of the fall", "bad", verdict.advice, points=warnings)
+    if warnings:
+        return Conclusion(
+            question, f"Look into {counted(len(warnings), 'warning')}", "bad", "", points=warnings + advice
+        )
+    if report["outcome"] == "interrupted":
+        text = "No fault was found so far. `gvm-stream run --resume` continues the run."
+        return Conclusion(question, "Finish the run", "unclear", text, points=advice)
+    tuning = [one.advice for one in (allocation_helps(report), *variance_verdicts(report)) if one.tone == "bad"]
+    points = [*advice, *tuning, bottleneck(report).advice]
+    if verdict.finding is RunFinding.IMPROVED:
+        return Conclusion(
+            question, "Nothing needs to change", "good", "No fault was found.", points=[*filter(None, points)]
+        )
+    text = "No fault was found, but the model is not shown to have learned."
+    return Conclusion(question, "Get a clear result first", "unclear", text, points=[*filter(None, points)])
+
+
+def _sentence(text: str) -> str:
+    return f"{text[:1].upper()}{text[1:].removesuffix('.')}."

@@ -1,0 +1,1 @@
+"""What the processes of a run share: the protocol, weights, metrics, the report, and estimates of memory and disk."""

@@ -1,0 +1,1 @@
+"""The type of `report.json`, and what its figures say about a run."""
