@@ -20,6 +20,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from gvm_stream.common.credentials import map_texts, split_at_references
+from gvm_stream.common.migrate import run_saved
 from gvm_stream.errors import ConfigError
 
 T = TypeVar("T")
@@ -144,7 +145,7 @@ def _import_file(file: Path) -> ModuleType:
     if (source := file.read_bytes()).startswith(SAVED.encode()):
         saved = ModuleType(name)
         saved.__file__ = str(file)
-        exec(compile(source, file, "exec"), vars(saved))
+        run_saved(source, str(file), vars(saved))
         return saved
     if str(file.parent) not in sys.path:
         sys.path.append(str(file.parent))

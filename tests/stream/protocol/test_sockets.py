@@ -262,6 +262,7 @@ def test_nothing_in_the_package_reads_bytes_in_a_way_that_can_run_code() -> None
         "verify/code/jail/supervisor.py": ["marshal"],
         "verify/code/jail/runner.py": ["marshal"],
         "api/functions.py": ["cloudpickle"],
+        "common/migrate.py": ["pickle"],
     }
     assert "cloudpickle.load" not in (package / "api" / "functions.py").read_text()
     assert "marshal.load" not in (package / "verify" / "code" / "judge.py").read_text()
