@@ -4,6 +4,7 @@ import ast
 import re
 from collections import defaultdict
 from functools import cache
+from graphlib import TopologicalSorter
 from pathlib import Path
 
 import gvm_stream
@@ -12,38 +13,24 @@ from tests.support import ROOT
 PACKAGE = Path(gvm_stream.__path__[0])
 SOURCES = {path: path.read_text() for path in PACKAGE.rglob("*.py")}
 DOWNWARDS = (
-    "__init__",
-    "cli vllm_plugin learner.__main__",
+    "__init__ __main__ vllm_plugin learner.__main__",
     "commands api",
     "runner",
-    "display",
-    "producers learner broker",
-    "diagnosis fingerprints sizing migrate",
-    "weights heldout_scores",
-    "wire",
-    "metrics",
-    "data",
-    "environments",
-    "verify",
-    "checks",
-    "methods",
+    "forks",
+    "producers broker learner",
+    "stream",
+    "tasks",
+    "verify methods",
     "config",
-    "models",
-    "estimators",
-    "integrations",
-    "allocator images",
-    "sample forks",
-    "processes files user_code children reward_signal gpu_info wording http_replies",
+    "estimators models integrations",
+    "allocator",
+    "common",
     "dependencies",
-    "errors",
-    "credentials",
 )
-"""The folders and modules of docs/architecture.md, each above those that it may import."""
+"""The entry points, and the folders of docs/architecture.md. Each imports from lower rows only."""
 LEVEL = {name: level for level, names in enumerate(DOWNWARDS) for name in names.split()}
-APART = ("commands", "api", "producers", "learner", "broker")
-"""These import nothing of their own level either."""
-PART_OF = {"__main__": "cli", "migrate.config": "config", "migrate.journal": "broker"}
-"""A migration counts as a part of the folder whose stored data it reads."""
+PART_OF = {"errors": "common", "sample": "common"}
+"""These files are loose because users import them by these paths."""
 
 
 @cache
@@ -66,21 +53,32 @@ def imported(tree: ast.AST) -> set[str]:
     return found
 
 
+def module_of(path: Path) -> str:
+    return ".".join(path.relative_to(PACKAGE.parent).with_suffix("").parts).removesuffix(".__init__")
+
+
 def layer_of(name: str) -> str:
-    """The entry of `DOWNWARDS` for a dotted name within the package."""
-    first, *rest = name.removeprefix("gvm_stream.").split(".")
+    """The entry of `DOWNWARDS` for a dotted name."""
+    first, *rest = name.split(".")[1:] or ["__init__"]
     inner = ".".join([first, *rest[:1]])
-    return inner if inner in LEVEL else PART_OF.get(inner, first)
+    return inner if inner in LEVEL else PART_OF.get(first, first)
 
 
-def test_imports_go_downwards_only_and_no_entry_point_or_process_imports_another():
+def test_imports_go_downwards_only():
     wrong = []
     for path, tree in trees().items():
-        own = layer_of(".".join(path.relative_to(PACKAGE).with_suffix("").parts))
+        own = layer_of(module_of(path))
         others = {layer_of(name) for name in imported(tree) if name.startswith("gvm_stream.")} - {own}
-        upwards = [name for name in others if LEVEL[name] < LEVEL[own] + (own in APART)]
-        wrong += [f"{path.relative_to(PACKAGE)} imports {name}" for name in upwards]
+        wrong += [f"{path.relative_to(PACKAGE)} imports {name}" for name in others if LEVEL[name] <= LEVEL[own]]
     assert wrong == []
+
+
+def test_no_modules_import_each_other_in_a_circle_while_they_load():
+    modules, graph = {module_of(path) for path in SOURCES}, {}
+    for path, tree in trees().items():
+        names = {name for node in tree.body if isinstance(node, ast.Import | ast.ImportFrom) for name in imported(node)}
+        graph[module_of(path)] = {name if name in modules else name.rpartition(".")[0] for name in names} & modules
+    TopologicalSorter(graph).prepare()
 
 
 def test_the_default_policy_and_the_shared_core_import_nothing_of_other_policies():
@@ -95,18 +93,13 @@ def test_the_scheduler_does_not_ask_what_a_policy_can_do():
     assert [path.name for path in files if re.search(r"capabilities|\.policy\b", SOURCES[path])] == []
 
 
-def test_config_and_methods_do_not_import_each_other():
-    names = {name for path, tree in trees().items() if folder_of(path) == "config" for name in imported(tree)}
-    assert [name for name in names if name.startswith("gvm_stream.methods")] == []
-
-
 def test_the_processes_name_no_optional_method():
     words = re.compile(
         "teacher|distill|lesson|extra_?answer|remax|brpo|solution_(starts|after)|critic|rout(ers|ed)|gvpo"
     )
     found = set()
     for path, tree in trees().items():
-        if folder_of(path) in ("producers", "learner", "broker", "wire"):
+        if folder_of(path) in ("producers", "learner", "broker") or path.parent.name == "protocol":
             names = {getattr(node, "id", "") or getattr(node, "attr", "") for node in ast.walk(tree)} | imported(tree)
             found |= {(path.name, name) for name in names if words.search(name.lower()) or "demonstrations" in name}
     assert found == set()
@@ -114,7 +107,9 @@ def test_the_processes_name_no_optional_method():
 
 def test_signs_of_ids_and_of_span_versions_are_read_at_the_wire_only():
     sign = re.compile(r"(rollout_id|\.id) (<|>|>=) 0|spans if (v|version) ")
-    assert {folder_of(path) for path, text in SOURCES.items() if sign.search(text)} <= {"sample", "wire"}
+    assert {path.name for path, text in SOURCES.items() if sign.search(text) and path.parent.name != "protocol"} <= {
+        "sample.py"
+    }
 
 
 def test_only_the_inside_of_the_sandbox_has_relative_imports():
@@ -135,9 +130,17 @@ def test_no_two_classes_share_a_name():
     assert {name: found for name, found in files.items() if len(found) > 1} == {}
 
 
-def test_every_folder_has_its_place():
-    folders = {path.parent for path in SOURCES}
-    assert {folder.name for folder in folders if folder.parent == PACKAGE} <= LEVEL.keys()
+def test_every_folder_and_loose_file_has_its_place():
+    assert {folder_of(path) for path in SOURCES} == {name for name in (*LEVEL, *PART_OF) if "." not in name}
+
+
+def test_the_manual_lists_the_folders_in_the_order_of_their_imports():
+    rows = re.findall(r"^\| `(\w+)/` \|", (ROOT / "docs" / "architecture.md").read_text(), re.MULTILINE)
+    assert rows == [name for name in LEVEL if (PACKAGE / name).is_dir()]
+
+
+def test_every_folder_says_what_it_is_for():
+    assert [path for path, tree in trees().items() if path.stem == "__init__" and not ast.get_docstring(tree)] == []
 
 
 def test_tests_mirror_the_package_and_share_code_through_support_only():
