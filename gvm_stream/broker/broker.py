@@ -91,7 +91,7 @@ class Broker:
         self.alive = m.Alive()
         """The next heartbeat for the peers."""
         self.spool_bytes = self.spool_waiting = 0
-        """Size of the spool in bytes and number of turns that wait to be written; `broker.writer` sets both."""
+        """Size of the spool in bytes and number of turns that wait to be written; `broker.storage.writer` sets both."""
         self._stalls = Stalls(context.peers, context.crash_loops, config.stream)
         self._waiting, self._ticked_at = WaitClock(), now
 

@@ -51,7 +51,15 @@ class WaitClock:
     def since(self, waits: list[Waiting], now: float) -> tuple[Wait, ...]:
         """Return the current waits with their durations, and forget all others."""
         self._since = {(w.who, w.why): self._since.get((w.who, w.why), now) for w in waits}
-        return tuple(Wait(who=w.who, what=w.what, seconds=round(now - self._since[w.who, w.why], 1)) for w in waits)
+        return tuple(
+            Wait(
+                who=wait.who,
+                what=wait.what,
+                seconds=round(now - self._since[wait.who, wait.why], 1),
+                reward_outage=wait.reason == "reward",
+            )
+            for wait in waits
+        )
 
 
 def waits(broker: Broker) -> list[Waiting]:

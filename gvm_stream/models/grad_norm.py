@@ -50,7 +50,7 @@ def lm_head_grad_sq_norms(
     `hidden` [N, d] are the inputs of the lm_head from which the N response tokens were predicted. `tokens`, int64 [N],
     are these tokens, one rollout after the other. `lengths` [R] are the lengths of the responses and add up to N.
     `weight` is [V, d]. Logits are computed in the type of autocast if it is on, and otherwise in that of `hidden`;
-    everything after them is in float32. With `kept` (`models.truncation`), pi is normalised over these tokens.
+    everything after them is in float32. With `kept` (`models.truncated_sampling`), pi is normalised over these tokens.
 
     The method `exact` goes over the vocabulary in tiles, twice if there are several. The method `sketch` adds up the
     vocabulary in BUCKETS buckets with random signs drawn from `seed` (CountSketch, Charikar, Chen and Farach-Colton

@@ -75,7 +75,7 @@ def token_grad_sq_norms(
 ) -> Tensor:
     """Return the squared norm of the gradient of each token's log-prob with respect to the logits, ||e(y) - pi||^2 /
     temperature^2, float32 [N]. The arguments are those of `token_logprobs`. Source: the logit-gradient proxy of arXiv
-    2602.07078. With `kept` (`models.truncation`), pi is normalised over these tokens."""
+    2602.07078. With `kept` (`models.truncated_sampling`), pi is normalised over these tokens."""
     grad_sq_norms = hidden.new_empty(len(tokens), dtype=torch.float32)
     low = weight.to(hidden.dtype)
     chunk, scaling = _chunk_tokens(weight, bytes_per_logit=12), Scaling(temperature, softcap)

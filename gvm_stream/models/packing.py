@@ -61,7 +61,7 @@ class MicroBatch:
         return self.token_ids[self.index[0], self.index[2]]
 
     def kept_ids(self) -> Tensor | None:
-        """Return the tokens that the sampler kept (`models.truncation`). They are large, so only a pass holds them."""
+        """Return the tokens that the sampler kept (`truncated_sampling`). Only a pass holds them, as they are large."""
         return kept_ids(self.samples, self.mask.device)
 
     def at(self, outputs: Tensor, rows: Tensor, positions: Tensor) -> Tensor:

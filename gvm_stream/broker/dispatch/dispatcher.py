@@ -261,7 +261,7 @@ class Dispatcher:
         self._apply(WeightsPublished(version, step, checksum, pinned))
 
     def batch(self, step: int) -> m.Batch | None:
-        """Return batch `step` without its payloads, which `wire.payload.fill` adds; None if the batch is not complete
+        """Return batch `step` without its payloads, which `payload.fill` adds; None if the batch is not complete
         yet."""
         if self._batch is None or self._batch.step != step:
             groups = self.state.allocator.batch(step)

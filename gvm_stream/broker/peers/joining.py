@@ -47,7 +47,7 @@ def check_same_run(hello: Hello, ours: RunIdentity) -> str:
 
 def check_hello(identity: bytes, hello: Hello, shared_config: dict[str, str]) -> None:
     """Raise StreamError with the reason if a process may not join. `shared_config` has the allocator's values of what
-    must be the same in all processes (`wire.shared_config.shared_config_of`).
+    must be the same in all processes (`stream.protocol.shared_config.shared_config_of`).
 
     An allocator need not have the model on its machine. What it does not know of the model's content is taken from the
     first process that joins, and added to `shared_config`. So is a `model.dtype` of `auto`, from the first learner, or

@@ -1,7 +1,7 @@
 """Gradient agreement filtering (GAF, arXiv 2412.18052): what points away from the rest of the gradient is left out.
 
-The units are the parts of `variance.random_parts`, whole prompt groups dealt at random. All of them estimate the same
-direction. Micro-batches would not: they have rows of similar length, and parts of groups.
+The units are the parts of `gradient_noise.random_parts`, whole prompt groups dealt at random. All of them estimate the
+same direction. Micro-batches would not: they have rows of similar length, and parts of groups.
 """
 
 from __future__ import annotations

@@ -155,7 +155,7 @@ class Progress:
                 self._console.print(line)
 
     def _note_outage(self, status: Status) -> None:
-        wait = next((one.what for one in status.waits if one.who == "run" and one.what.startswith("the reward")), "")
+        wait = next((one.what for one in status.waits if one.reward_outage), "")
         if wait and not self._paused:
             limit = f"verifier.outage_s = {self._config.verifier.outage_s:g} s"
             self.note(f"paused: the run waits up to {limit} for {plain(wait)}")

@@ -22,7 +22,7 @@ def decide_training(
     cards: Sequence[Gpu] = (),
     rows: int = 0,
 ) -> None:
-    """Decide how to learn from the training prompts, of which each is given by its `data.split.checksum`. `rows` is
+    """Decide how to learn from the training prompts, each given by its `heldout_split.checksum`. `rows` is
     their number with the duplicates that the run keeps."""
     heldout = decide_share(draft, checksums)
     config, train = draft.config(), (len(checksums) - heldout) * (rows or len(checksums)) // len(checksums)

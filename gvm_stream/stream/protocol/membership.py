@@ -1,6 +1,6 @@
 """Which run a process belongs to, by its configuration and its run directory, and whether that run has ended.
 
-Processes on different hosts need not share a directory, so no single value names a run. `broker.joining` has the rule.
+Processes on different hosts need not share a directory, so no single value names a run. `peers.joining` has the rule.
 """
 
 from __future__ import annotations

@@ -30,7 +30,7 @@ class Message(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RunIdentity(Message, frozen=True, kw_only=True):
-    """What a process knows of the run that it belongs to (`wire.membership`)."""
+    """What a process knows of the run that it belongs to (`membership`)."""
 
     host: str
     folder: str
@@ -54,7 +54,7 @@ class Hello(Message, tag="hello", frozen=True, kw_only=True):
     name: str
     epoch: int
     agreed: dict[str, str]
-    """Configuration values that must be the same in all processes (`wire.shared_config.shared_config_of`)."""
+    """Configuration values that must be the same in all processes (`shared_config.shared_config_of`)."""
     checkpoints: tuple[int, ...] = ()
     """Learner: for each complete checkpoint that it could start from, the number of batches trained on before it."""
     step: int | None = None
@@ -180,7 +180,7 @@ class Rollout(Message, tag="rollout", frozen=True, kw_only=True):
     attempt: int
     outcome: Scored | Unscorable | Cancelled | Failed
     payload: memoryview = memoryview(b"")
-    """Tokens, log-probs and version spans for the learner, packed by `wire.payload.pack`; empty unless scored. It is a
+    """Tokens, log-probs and version spans for the learner, packed by `payload.pack`; empty unless scored. It is a
     view, so that the allocator can pass it on without copying it."""
     extra_tokens: int = 0
     """Number of tokens of extra answers that were generated for this rollout, beside those of its outcome."""
@@ -242,7 +242,7 @@ class WeightsInfo(Message, frozen=True, kw_only=True):
     adapter_size: int = 0
     """Size in bytes of the adapter that gives this file when it is added to the base model; 0 if none is served."""
     stamp: str = ""
-    """`weights.files.stamp` of the file when its checksum was taken."""
+    """`stream.weights.checksums.stamp` of the file when its checksum was taken."""
 
 
 class Published(Message, tag="published", frozen=True, kw_only=True):
@@ -600,7 +600,7 @@ class TrainRollout(Message, frozen=True, kw_only=True):
     """Rewards of the extra answers that the advantage needs; None for those without a verdict."""
     success: bool | None = None
     kept: bytes | msgspec.UnsetType = msgspec.UNSET
-    """The tokens that truncated sampling has kept (`wire.kept`); unset if it has left none out."""
+    """The tokens that truncated sampling has kept (`kept_tokens`); unset if it has left none out."""
     weight: float | msgspec.UnsetType = msgspec.UNSET
     """`Member.weight`; unset if that is 0."""
     left_out: bool | msgspec.UnsetType = msgspec.UNSET
@@ -670,7 +670,7 @@ class Stop(Message, tag="stop", frozen=True, kw_only=True):
     evaluated: Evaluated | None = None
 
 
-class Wait(Message, frozen=True, kw_only=True):
+class Wait(Message, frozen=True, kw_only=True, omit_defaults=True):
     """Something that the run, or a process of it, waits for."""
 
     who: str
@@ -679,6 +679,8 @@ class Wait(Message, frozen=True, kw_only=True):
     """Description of what it waits for."""
     seconds: float
     """Duration of the wait so far."""
+    reward_outage: bool = False
+    """Whether the run has paused until its reward works again."""
 
 
 class PeerStatus(Message, frozen=True, kw_only=True):
@@ -734,7 +736,7 @@ class Status(Message, tag="status", frozen=True, kw_only=True):
     spool_bytes: int
     """Size of the spool in bytes."""
     spool_waiting: int
-    """Number of the allocator's turns (see `broker.writer`) that are not on disk yet."""
+    """Number of the allocator's turns (see `broker.storage.writer`) that are not on disk yet."""
     price: float | None
     """Decrease of variance per token that the last granted rollout brings."""
     gain: float | None

@@ -40,7 +40,7 @@ class Payload(msgspec.Struct, frozen=True, array_like=True, gc=False):
     answers: tuple[float | None, ...] = ()
     """Rewards of the extra answers that the advantage needs, in their order; None for those without a verdict."""
     kept: memoryview | None = None
-    """The tokens that truncated sampling has kept (`wire.kept`)."""
+    """The tokens that truncated sampling has kept (`kept_tokens`)."""
 
 
 FRAME_BYTES = 256 * 2**10

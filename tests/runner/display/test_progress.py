@@ -13,6 +13,7 @@ from rich.console import Console
 
 from gvm_stream.broker.history.problems import diagnose
 from gvm_stream.broker.history.record import Record
+from gvm_stream.broker.status import WaitClock, Waiting
 from gvm_stream.commands.cli import main
 from gvm_stream.common.processes.logs import ProcessLog
 from gvm_stream.runner.display import terminal
@@ -44,6 +45,17 @@ def test_plain_progress_is_a_line_now_and_then(capsys: pytest.CaptureFixture[str
     assert measured.startswith("Measured: a batch takes")
     assert line == " 4:10  batch 34/120  10:32 left  reward 0.412  held-out 0.465 at batch 30"
     assert note == "producer-0 ended"
+
+
+def test_an_outage_of_the_reward_and_its_end_are_told_whatever_their_words(capsys) -> None:
+    clock = WaitClock()
+    outage = Waiting("run", "a judge", why="reward", reason="reward")
+    other = Waiting("run", "the reward model's disk", why="disk", reason="disk")
+    with plain() as progress:
+        for waits in ([other], [outage], [outage], [other]):
+            progress.show(status(waits=clock.since(waits, now=0)))
+    told = [line for line in capsys.readouterr().out.splitlines() if line.startswith(("paused", "the reward"))]
+    assert [line.rpartition(" s for ")[2] for line in told] == ["a judge", "the reward works again"]
 
 
 def test_a_repeated_waiting_line_is_printed_once(capsys, caplog, monkeypatch) -> None:

@@ -35,7 +35,7 @@ class Process:
 
 
 class Allocator(Process):
-    """As in `broker.service` and `broker.writer`, the messages of a turn leave when its changes are on disk."""
+    """As in `broker.service` and `broker.storage.writer`, the messages of a turn leave when its changes are on disk."""
 
     def __init__(self, world, before):
         super().__init__(world)
@@ -106,7 +106,7 @@ class Allocator(Process):
 
 
 class Peer(Process):
-    """The hellos and heartbeats of `wire.link`. Subclasses have `hello`, `heartbeat`, `joined` and `take`."""
+    """The hellos and heartbeats of `protocol.link`. Subclasses have `hello`, `heartbeat`, `joined` and `take`."""
 
     def __init__(self, world, role, name):
         super().__init__(world)

@@ -19,7 +19,7 @@ VERIFIER_BOUND = 0.2
 """Share of the producers' time in which all their rollouts waited for verdicts, above which the verifier is the
 bottleneck."""
 SMALL_GAIN = 1.2
-"""Gain over uniform sampling up to which uniform groups have learned as well in races (docs/results.md)."""
+"""Gain over uniform sampling up to which the choice of prompts counts as making little difference."""
 
 Tone = Literal["good", "bad", "unclear"]
 
@@ -78,7 +78,7 @@ def allocation_helps(report: RunReport) -> Conclusion:
         text += f" The gain in time is not known yet: the batches with measured costs have only {known}."
     small = 1 / SMALL_GAIN <= factor <= SMALL_GAIN
     if small and not low <= 1 <= high:
-        advice = f"Up to a factor of about {SMALL_GAIN:g}, expect uniform groups to learn as well (docs/results.md)."
+        advice = f"Up to a factor of about {SMALL_GAIN:g}, expect little from the choice of prompts."
         return Conclusion(question, "Little difference", "unclear", text, advice)
     if low > 1:
         return Conclusion(question, "More signal to learn from", "good", text)
