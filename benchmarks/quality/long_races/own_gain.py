@@ -68,8 +68,8 @@ def headline(results: Path) -> str:
     for task, cost, control, own in races(found):
         start = mean(found[task, "proof", 0, "start"], "greedy")
         savings = (ratio(saving(start, own, control, unit)) for unit in ("cost", "seconds"))
-        rows.append([task, str(cost), *savings])
-    return markdown(("Task", "A trained token costs", "Cost", "CPU time"), rows)
+        rows.append([task, str(cost), lead(own[-1], control), *savings])
+    return markdown(("Task", "A trained token costs", "Lead", "Saving in cost", "In CPU time"), rows)
 
 
 def table(results: Path) -> str:
