@@ -1,13 +1,9 @@
-"""The runs of the bench of learning rates, and its published table."""
-
-from pathlib import Path
+"""The runs of the bench of learning rates."""
 
 import pytest
 
 from benchmarks.quality.learning_rates.cases import CASES
-from benchmarks.quality.learning_rates.table import outcome, read, table
-
-ROOT = Path(__file__).parents[2]
+from benchmarks.quality.learning_rates.table import outcome
 
 
 def test_the_untuned_arm_sets_no_key_of_the_method():
@@ -33,9 +29,3 @@ def test_the_grid_grows_until_its_best_rate_lies_inside():
     results[str(case.start)] = {"greedy": 0.5}
     results |= {str(trial): {"greedy": 0.65, "lr": 1e-5} for trial in case.untuned()}
     assert outcome(case, results).share == pytest.approx(0.75)
-
-
-def test_the_manual_has_the_figures_of_the_recorded_runs():
-    results = read(ROOT / "benchmarks/results/learning_rates.jsonl")
-    assert {str(trial) for case in CASES.values() for trial in case.trials(results)} <= results.keys()
-    assert table(results) in (ROOT / "docs/results.md").read_text()

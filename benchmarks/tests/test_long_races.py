@@ -10,10 +10,10 @@ import numpy as np
 import pytest
 
 from benchmarks.gpu import batch_seconds
-from benchmarks.quality.long_races import curves, lags, noisy, own_gain, precision, recall, savings
+from benchmarks.quality.long_races import instructions, lags, noisy, own_gain, parts, precision, recall, savings
 from benchmarks.quality.long_races.control import keys_of_control, verdicts
 from benchmarks.quality.long_races.gpu_seconds import rates
-from benchmarks.quality.long_races.results import read, saving, with_checkpoints
+from benchmarks.quality.long_races.results import mean, read, saving, with_checkpoints
 from benchmarks.quality.long_races.table import ratio
 from benchmarks.quality.long_races.tasks import TASKS
 from benchmarks.quality.long_races.trial import Trial
@@ -47,31 +47,43 @@ def test_a_saving_has_no_upper_bound_if_the_baseline_may_not_have_learned():
     assert ratio(saving(0.3, [runs(100, 0.5, 0.5)], runs(200, 0.3, 0.5), "tokens")) == "4.0 (< 2.0 to ∞)"
 
 
-def test_trl_races_at_its_best_learning_rate():
-    def scores(rate):
-        run = read(RACES)["noisy", "proof", 0, savings.TRL.format(rate)][savings.TUNING_SEED]
-        return run["greedy"], run["sampled"]
-
-    assert max(savings.TRL_RATES, key=scores) == savings.BEST_RATE
+def test_the_manual_has_the_recorded_runs_with_the_real_model():
+    assert {json.loads(line)["trial"] for line in RACES.read_text().splitlines()} <= {*map(str, savings.trials())}
+    assert f"\n\n{savings.table(RACES)}\n\n" in MANUAL
 
 
-def test_a_curve_goes_from_the_start_through_the_checkpoints_to_the_final_weights():
-    run = {"curve": [[10_000, 0.4]], "tokens": 60_000, "greedy": 0.9}
-    assert curves.accuracies(0.2, {201: run}) == pytest.approx(np.array([[0.2, 0.5, 0.7, 0.8]]))
+def test_the_readme_has_the_times_and_accuracies_of_those_runs():
+    readme = (ROOT / "README.md").read_text()
+    for name in ("TRL", "default"):
+        runs = read(RACES)[savings.TASK, "proof", *savings.ARMS[name]]
+        assert f"| {mean(runs, 'seconds') / 60:.0f} minutes | {mean(runs, 'greedy'):.0%} |".replace("%", " %") in readme
 
 
-def test_the_readme_describes_the_picture_of_the_recorded_runs(tmp_path):
-    curves.draw(RACES, tmp_path / "accuracy.png")
-    assert (tmp_path / "accuracy.png").read_bytes().startswith(b"\x89PNG")
-    (description,) = re.findall(r"!\[(.*)\]\(docs/images/accuracy.png\)", (ROOT / "README.md").read_text())
-    default, grpo = (mean for mean, _ in curves.curves(RACES).values())
-    assert re.findall(r"0\.\d+", description) == [f"{one:.2f}" for one in (default[0], default[-1], grpo[-1])]
+def test_the_manual_has_the_recorded_runs_without_each_part_of_the_rule():
+    recorded = RACES.with_name("parts.jsonl")
+    assert [json.loads(line)["trial"] for line in recorded.read_text().splitlines()] == [*map(str, parts.trials())]
+    assert f"\n\n{parts.table(recorded)}\n\n" in MANUAL
 
 
-def test_the_readme_has_the_savings_of_the_recorded_runs():
-    arms = [(race, name) for race in savings.races() for name in race.arms if name != savings.ON_GPU]
-    shares = [100 / race.saving(read(RACES), name, cost).times for race, name in arms for cost in savings.COSTS]
-    assert re.findall(r"\| (\d+) %", (ROOT / "README.md").read_text()) == [f"{share:.0f}" for share in shares]
+@pytest.mark.parametrize(
+    ("kind", "addition"),
+    [
+        ("twice", "quiet and quiet"),
+        ("brackets", "(as ever)"),
+        ("colon", "thus: ever"),
+        ("commas", "here, there, anywhere"),
+        ("long", "very " * 20),
+        ("speaker", "as I think"),
+        ("reader", "as you know"),
+        ("colour", "in blue"),
+        ("reason", "because it must"),
+    ],
+)
+def test_a_sentence_obeys_a_constraint_only_with_what_it_asks_for(kind, addition):
+    sentence, answer = "Rain falls softly over the old roofs of our little town", f"{kind} quiet old"
+    assert instructions.follows(f"{sentence}.", answer) == 0
+    assert instructions.follows(f"{sentence} {addition}.", answer) == 1
+    assert instructions.follows(f"{addition}.", answer) == 0  # too few different words
 
 
 def test_the_manual_has_the_recorded_runs_in_bfloat16():
@@ -82,7 +94,6 @@ def test_the_manual_has_the_recorded_race_against_the_control():
     recorded = RACES.with_name("own_gain.jsonl")
     assert [json.loads(line)["trial"] for line in recorded.read_text().splitlines()] == [*map(str, own_gain.trials())]
     assert f"\n\n{own_gain.headline(recorded)}\n\n" in MANUAL
-    assert f"\n\n{own_gain.table(recorded)}\n\n" in MANUAL
 
 
 def test_the_manual_has_the_recorded_race_of_lags_whose_arms_take_equal_time():
@@ -129,10 +140,7 @@ def test_three_fifths_of_the_second_pool_are_solved_or_hopeless(tmp_path):
     assert dead.proof == whole.proof
 
 
-def test_the_manual_has_the_recorded_savings_and_the_rates_of_the_described_gpu():
-    assert [json.loads(line)["trial"] for line in RACES.read_text().splitlines()] == [*map(str, savings.trials())]
-    assert f"\n\n{savings.headline(RACES)}\n\n" in MANUAL
-    assert f"\n\n{savings.table(RACES)}\n\n" in MANUAL
+def test_the_method_has_the_rates_of_the_described_gpu():
     method = (ROOT / "benchmarks/README.md").read_text()
     assert all(f"{1e6 * rate:.0f} µs" in method for rate in rates().values())
 

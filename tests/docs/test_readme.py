@@ -60,7 +60,7 @@ def checkout(tmp_path: Path) -> Path:
 
 
 def test_no_block_and_no_command_in_the_text_lacks_a_test() -> None:
-    tested = {"gvm-stream": 2, "What you can expect": 1, "Train from Python": 2, "Run the stream from a shell": 1}
+    tested = {"gvm-stream": 2, "Train from Python": 1, "Run the stream from a shell": 1}
     tested |= {"Watch a run": 1, "Use the allocator in your own loop": 1}
     assert {heading: len(blocks(heading)) for heading in tested} == tested
     assert README.count("```") == 2 * sum(tested.values())
@@ -103,8 +103,7 @@ def test_the_lines_for_gsm8k_train_and_the_short_run_measures_the_share_of_equal
     gsm8k_with_arithmetic(checkout)
     _, _, init, run = (words for _, *words in commands(blocks("gvm-stream")[1]))  # after the installation
     (doctor,) = re.findall(r"`gvm-stream (doctor .*?)`", README)
-    (probe,) = blocks("What you can expect")
-    assert probe == blocks("Does it help in your run?", "docs/allocation.md")[0]
+    probe = blocks("Does it help in your run?", "docs/allocation.md")[0]
     with started(init, checkout / "init.txt", cwd=checkout) as process:
         assert process.wait(TIMEOUT_S) == 0
     ((_, *probing),) = commands(probe)
@@ -121,7 +120,7 @@ def test_the_lines_for_gsm8k_train_and_the_short_run_measures_the_share_of_equal
 
 @pytest.mark.stream
 def test_training_from_python(checkout: Path) -> None:
-    block, _ = blocks("Train from Python")
+    (block,) = blocks("Train from Python")
     config = SMALL | {"stream.address": free_address(), "eval.prompts": 32}
     script, calls = re.subn(r"(gvm_stream\.train\(.*)\)", rf"\1, config={config})", block)
     assert calls == 1

@@ -2,7 +2,7 @@
 
     python -m benchmarks.quality.adaptive_rule RECORDS [variance signal rewards] [--seeds 3]
 
-RECORDS is a folder with the records (benchmarks/README.md). Each part prints a table of docs/results.md.
+RECORDS is a folder with the records (benchmarks/README.md). Each part prints a table.
 """
 
 from __future__ import annotations

@@ -1,74 +1,49 @@
-"""What the default needs to reach the final accuracy of a tuned TRL and of its control, with a real model on a GPU.
+"""The untuned call against TRL and against its control, with a real model.
 
-    python -m benchmarks.quality.long_races.savings KEEP/results.jsonl > QUEUE
-    python -m benchmarks.quality.long_races.savings KEEP/results.jsonl --table
+    python -m benchmarks.quality.long_races.savings > QUEUE
+    python -m benchmarks.quality.long_races.savings --table KEEP/results.jsonl
 
-The queue has TRL's proof runs once the results have all runs that tune its learning rate.
+The queue begins with the runs that tune TRL's learning rate. Set `TRL_RATE` to the best of them.
 """
 
 from __future__ import annotations
 
-import argparse
 from pathlib import Path
-from typing import NamedTuple
 
-from benchmarks.quality.long_races.results import Arms, mean, read
+from benchmarks.quality.long_races.command import print_queue_or_tables
+from benchmarks.quality.long_races.results import interval, mean, read
+from benchmarks.quality.long_races.table import markdown
 from benchmarks.quality.long_races.trial import CONTROL, UNTUNED, Trial
 
-TASK, TUNING_SEED, SEEDS = "instructions", 1, range(601, 607)
-TRL_RATES = "2e-5", "4e-5", "8e-5", "1.6e-4"
-TRAINING_COST = "allocation.options.training_cost=2"
-"""Runs share the GPU, so the costs that one would measure depend on the others."""
+TASK, TOKENS = "instructions", 50_000
+TUNING_SEED, SEEDS = 1, range(601, 607)
+TRL = "trl learning_rate={} steps_per_generation=1"
+TRL_RATES, TRL_RATE = ("4e-5", "8e-5", "1.6e-4"), "8e-5"
+ARMS = {
+    "TRL": (TOKENS, TRL.format(TRL_RATE)),
+    "control": (TOKENS, CONTROL),
+    "default": (TOKENS, UNTUNED),
+    "default, half the tokens": (TOKENS // 2, UNTUNED),
+}
+"""The budget in generated tokens and the `Trial.arm`, by the arm's name."""
 
 
-class Race(NamedTuple):
-    rollouts: int
-    """The size of a batch."""
-    tokens: int
-    """The budget of the baselines, in generated tokens. The default also has runs with half of it."""
-    keys: str
-    """Those that give `train` this batch."""
-
-    def default(self) -> list[tuple[int, str]]:
-        arm = f"{UNTUNED} {self.keys} {TRAINING_COST}"
-        return [(self.tokens // 2, arm), (self.tokens, arm)]
-
-    def control(self) -> tuple[int, str]:
-        return self.tokens, f"{CONTROL} {self.keys}"
-
-    def trl(self, rate: str) -> tuple[int, str]:
-        """TRL makes an optimiser step for every 64 rollouts."""
-        return self.tokens, f"trl learning_rate={rate} steps_per_generation={self.rollouts // 64}"
-
-    def best_rate(self, found: Arms) -> str | None:
-        tuned = {rate: found.get((TASK, "tuning", *self.trl(rate))) for rate in TRL_RATES}
-        return max(tuned, key=lambda rate: mean(tuned[rate], "greedy")) if all(tuned.values()) else None
+def trials() -> list[Trial]:
+    tuning = [Trial(TASK, TUNING_SEED, TOKENS, TRL.format(rate)) for rate in TRL_RATES]
+    proof = [Trial(TASK, seed, *arm) for seed in SEEDS for arm in ARMS.values()]
+    return [*tuning, Trial(TASK, SEEDS[0], 0, "start"), *proof]
 
 
-AS_ON_A_CPU = Race(64, 50_000, 'allocation.prompts_per_step=32 producer.slots=64 producer.kv_policy="keep"')
-ON_A_GPU = Race(256, 200_000, "")
-RACES = AS_ON_A_CPU, ON_A_GPU
-
-
-def trials(found: Arms) -> list[Trial]:
-    queue = [Trial(TASK, TUNING_SEED, *race.trl(rate)) for race in RACES for rate in TRL_RATES]
-    queue.append(Trial(TASK, SEEDS[0], 0, "start"))
-    for race in RACES:
-        arms = [race.control(), *race.default()]
-        if rate := race.best_rate(found):
-            arms.append(race.trl(rate))
-        queue += [Trial(TASK, seed, *arm) for seed in SEEDS for arm in arms]
-    return [Trial.parse(str(trial)) for trial in queue]
-
-
-def main() -> None:
-    arguments = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    arguments.add_argument("results", type=Path)
-    arguments.add_argument("--table", action="store_true")
-    options = arguments.parse_args()
-    found = read(options.results) if options.results.exists() else {}
-    print(*trials(found), sep="\n")
+def table(results: Path) -> str:
+    """Return the arms that have any runs, since the whole queue takes many hours."""
+    found, rows = read(results), []
+    for name, arm in {"before training": (0, "start"), **ARMS}.items():
+        if runs := found.get((TASK, "proof", *arm)):
+            costs = mean(runs, "tokens") / 1000, mean(runs, "seconds") / 60
+            greedy = interval([run["greedy"] for run in runs.values()])
+            rows.append([name, str(len(runs)), *(f"{cost:.0f}" for cost in costs), greedy])
+    return markdown(("Arm", "Seeds", "Thousand generated tokens", "CPU minutes", "Greedy"), rows)
 
 
 if __name__ == "__main__":
-    main()
+    print_queue_or_tables(__doc__, trials, table)
