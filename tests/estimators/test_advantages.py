@@ -28,6 +28,7 @@ from gvm_stream.estimators.advantages import (
     Shrunken,
 )
 from gvm_stream.estimators.critic import WithCritic
+from tests.support.key_descriptions import description_of
 
 EVERY = sorted(ADVANTAGES.classes)
 NAMES = [
@@ -167,7 +168,7 @@ REFERENCES: dict[str, Reference] = {
 
 def test_every_estimator_has_a_reference_and_is_named_in_the_configuration() -> None:
     assert sorted(REFERENCES) == NAMES
-    description = str(LearnerSection.__annotations__["advantage"])
+    description = description_of(LearnerSection, "advantage")
     assert [name for name in EVERY if f"{name}," not in description and f"{name} (" not in description] == []
 
 

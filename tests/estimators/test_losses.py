@@ -15,6 +15,7 @@ from gvm_stream.config import LearnerSection
 from gvm_stream.estimators.losses import LOSSES, MAX_LOG_RATIO, Loss, PolicyGradient, PpoClip, Responses
 from gvm_stream.estimators.routed import RoutedLoss
 from tests.support.effort import effort
+from tests.support.key_descriptions import description_of
 
 NAMES = sorted(
     name for name, loss in LOSSES.classes.items() if not loss.needs_lesson and not issubclass(loss, RoutedLoss)
@@ -110,7 +111,7 @@ batches = st.lists(
 
 def test_every_loss_has_a_reference_and_is_named_in_the_configuration() -> None:
     assert sorted({name for name, _, _ in REFERENCES}) == NAMES
-    description = str(LearnerSection.__annotations__["loss"])
+    description = description_of(LearnerSection, "loss")
     assert [name for name in NAMES if f"{name}," not in description and f"{name} (" not in description] == []
 
 

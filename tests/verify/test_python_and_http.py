@@ -78,7 +78,7 @@ def test_the_reward_is_what_the_function_returns(function: str, reward: float) -
         ("returns_nan", "returned nan, expected a finite number"),
         ("returns_text", "returned '1.0', expected a finite number"),
         ("returns_nothing", "returned None, which means that the response cannot be judged"),
-        ("fails", "verifier python failed: KeyError: 'no such row' (in fails, test_external.py, line "),
+        ("fails", "verifier python failed: KeyError: 'no such row' (in fails, test_python_and_http.py, line "),
         ("is_not_there", "has no attribute 'is_not_there'"),
     ],
 )
