@@ -265,7 +265,7 @@ def test_nothing_in_the_package_reads_bytes_in_a_way_that_can_run_code() -> None
         "common/migrate.py": ["pickle"],
     }
     assert "cloudpickle.load" not in (package / "api" / "functions.py").read_text()
-    assert "marshal.load" not in (package / "verify" / "code" / "judge.py").read_text()
+    assert "marshal.load" not in (package / "verify" / "code" / "run_tests.py").read_text()
 
 
 @pytest.mark.parametrize(
