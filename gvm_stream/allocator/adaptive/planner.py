@@ -27,12 +27,13 @@ from gvm_stream.allocator.adaptive.exact_total import affordable, with_total
 from gvm_stream.allocator.adaptive.feedback import RuleFeedback
 from gvm_stream.allocator.adaptive.group_plans import GroupPlans
 from gvm_stream.allocator.adaptive.missing_verdicts import GroupVerdicts
-from gvm_stream.allocator.adaptive.rule import SLACK, Adaptive, Candidates, Forecast, TargetProgress
+from gvm_stream.allocator.adaptive.rounds import coefficients_at_target, next_round, with_progress
+from gvm_stream.allocator.adaptive.rule import SLACK, Adaptive, Candidates, Forecast
 from gvm_stream.allocator.adaptive.short_pool import different_prompts, runs_short, size_factors
 from gvm_stream.allocator.adaptive.subsampling import WorkSums
 from gvm_stream.allocator.adaptive.variance import PromptEvidence
 from gvm_stream.allocator.arrays import Bools, Floats, Ints
-from gvm_stream.allocator.coefficients import rloo, weighted_rloo
+from gvm_stream.allocator.coefficients import rloo
 from gvm_stream.allocator.costs import TimeModel
 from gvm_stream.allocator.estimates.table import Estimates
 from gvm_stream.allocator.objectives import Objective, Own, Power
@@ -62,8 +63,6 @@ MAX_GRADE_RATIO = 2.0
 groups cannot tell a noisy prompt from one that has happened to get an outlier."""
 MAX_CALIBRATION = 4.0
 """Greatest factor by which measurements change the variance that the log-probs predict."""
-MAX_MISSING = 4
-"""Number of rollouts without a verdict for each scored one at which a group gives up its variance target."""
 GAIN_STREAM = 6
 """Number of the random stream that picks the prompts from which the curriculum's gain is predicted."""
 
@@ -437,58 +436,3 @@ class AdaptivePlanner(GroupPlanner):
 def _verdicts(group: OpenGroup) -> GroupVerdicts:
     missing = sum(isinstance(entry, Missing) for entry in group.entries)
     return GroupVerdicts(prompt=group.prompt, scored=group.ended - missing, missing=missing)
-
-
-def next_round(group: OpenGroup) -> Decision:
-    """Return the next round of a group whose rollouts have all ended, or its exit. Rollouts without a verdict are
-    replaced, unless nearly all are, or the group has a single round."""
-    rule = group.target_rule
-    progress = None if group.shadow else group.progress()
-    if not (rule and progress):
-        return Decision(group, exit="all_ended")
-    if not progress.lacking:
-        return Decision(group, exit="variance_target" if progress.variance_ratio <= 1 else "max_rollouts")
-    if not rule.rounds:
-        return Decision(group, exit="all_ended")
-    scored = len(progress.weights)
-    missing = group.size - scored
-    if group.failed == group.size or missing >= MAX_MISSING * (scored + 2):
-        return Decision(group, exit="missing_verdicts")
-    group.missing = missing
-    return Decision(group, more=progress.lacking)
-
-
-def coefficients_at_target(group: OpenGroup, outcomes: GroupRewards) -> GroupCoefficients | None:
-    """Return the coefficients of a group whose weights add up to 1; None for any other."""
-    rule, progress = group.target_rule, group.progress()
-    if not (rule and progress) or progress.lacking:
-        return None
-    weights = progress.weights
-    variance_ratio = None if group.shadow else progress.variance_ratio
-    if not rule.baseline:
-        coefficients = weighted_rloo(np.array(outcomes.rewards, float), np.array(weights))
-        return GroupCoefficients(coefficients.tolist(), variance_ratio=variance_ratio)
-
-    coefficients = rule.baseline.coefficients(outcomes.rewards, outcomes.successes, weights)
-    if not rule.subsampling:
-        return GroupCoefficients(coefficients.tolist(), weights=weights, variance_ratio=variance_ratio)
-
-    train_probs = rule.subsampling.probabilities(coefficients, np.array(weights), group.counted_outcomes())
-    is_trained = train_probs > rule.subsampling.random
-    return GroupCoefficients(
-        np.where(is_trained, coefficients / train_probs, 0.0).tolist(),
-        weights=weights,
-        variance_ratio=variance_ratio,
-        train_probs=train_probs.tolist(),
-    )
-
-
-def with_progress(
-    groups: Sequence[tuple[OpenGroup, ClosedGroup]], variances: Mapping[int, GroupVariance]
-) -> list[tuple[GroupVariance, TargetProgress | None]]:
-    """Return the variances of the groups, each with its progress unless it is a control group."""
-    return [
-        (variances[group.number], None if group.shadow else group.progress())
-        for group, _ in groups
-        if group.number in variances
-    ]

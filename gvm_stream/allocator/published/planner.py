@@ -12,7 +12,7 @@ import msgspec
 import numpy as np
 
 from gvm_stream.allocator.adaptive.feedback import RuleFeedback
-from gvm_stream.allocator.adaptive.planner import coefficients_at_target, next_round, with_progress
+from gvm_stream.allocator.adaptive.rounds import coefficients_at_target, next_round, with_progress
 from gvm_stream.allocator.adaptive.rule import TargetRule
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.budget import AnyBudget, Price, Rollouts, Tokens, Variance

@@ -11,7 +11,7 @@ import pytest
 
 from gvm_stream.allocator import Costs, Disposition, Rollouts, stream_batches
 from gvm_stream.allocator.adaptive.baseline import PriorBaseline
-from gvm_stream.allocator.adaptive.planner import coefficients_at_target
+from gvm_stream.allocator.adaptive.rounds import coefficients_at_target
 from gvm_stream.allocator.adaptive.rule import SLACK, TargetRule
 from gvm_stream.allocator.adaptive.subsampling import Subsampling
 from gvm_stream.allocator.adaptive.variance import PromptEvidence
