@@ -78,7 +78,7 @@ CONSTANTS: dict[Callable[[Path, Path, int], dict[str, float]], str] = {
         curriculum.MAX_SIGNAL planner.PRIOR_SAMPLE selection.draw.MIN_CANDIDATES selection.draw.MAX_CANDIDATES""",
     target: """rule.FIRST_ROUND rule.GROWTH rule.SMALL_GROUP feedback.CORRECTION_GROUPS feedback.MAX_CORRECTION
         planner.MIN_REWARD_VARIANCE""",
-    rewards: "rule.MAX_BASELINE_ERROR planner.MAX_GRADE_RATIO planner.MAX_MISSING statistics.reward_scale.RARE",
+    rewards: "rule.MAX_BASELINE_ERROR planner.MAX_GRADE_RATIO rounds.MAX_MISSING statistics.reward_scale.RARE",
 }
 """The constants that each measure can tell apart. They are halved and doubled."""
 REMOVALS: dict[Callable[[Path, Path, int], dict[str, float]], dict[str, tuple[str, object]]] = {
