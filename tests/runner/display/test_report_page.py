@@ -238,6 +238,12 @@ def test_published_methods_show_what_their_docstrings_say() -> None:
     assert objective_at(0.1, "sequential", policy="reinforce_ada_balance") == 1
 
 
+@pytest.mark.parametrize(("p", "weight"), [(0.02, 2.0), (0.16, 1.25), (0.64, 0.625)])
+def test_the_curve_of_the_default_has_the_weights_of_the_root_of_the_pass_rate(p: float, weight: float) -> None:
+    default, without = (objective_at(p, "sequential", policy="adaptive", objective=name) for name in ("own", "mean"))
+    assert default == pytest.approx(weight * without)
+
+
 def test_raft_follows_log_p_as_far_as_its_rollouts_find_a_success() -> None:
     assert objective_at(0.5, coefficient="raft") == pytest.approx((1 - 0.5**8) / 0.5)
 

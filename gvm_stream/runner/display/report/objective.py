@@ -13,15 +13,15 @@ import numpy as np
 
 from gvm_stream.allocator.adaptive.rule import Adaptive
 from gvm_stream.allocator.arrays import Floats
-from gvm_stream.allocator.objectives import weights
+from gvm_stream.allocator.objectives import Own, weights
 from gvm_stream.allocator.online import make_planner
+from gvm_stream.allocator.planner import GroupPlanner
 from gvm_stream.allocator.policies import make_policy
 from gvm_stream.allocator.policies.stopping_rule import Counts, StoppingRule
 from gvm_stream.allocator.published.planner import PolicyPlanner
 from gvm_stream.allocator.published.reinforce_ada import ReinforceAda
 from gvm_stream.allocator.published.stopping import Rule, Weights, implied_objective, pool_baseline
 from gvm_stream.allocator.published.upfront import GvmTwoStage, ReinforceAdaEst
-from gvm_stream.allocator.settings import Settings
 from gvm_stream.allocator.statistics.posterior import Posterior
 from gvm_stream.config import Config
 from gvm_stream.config.allocator_settings import allocator_settings
@@ -67,10 +67,8 @@ def implied(config: Config, design: str) -> Implied:
             (), f'What the advantage "{advantage}" does to the weights of prompts is not known in closed form.'
         )
     settings = allocator_settings(allocation, max_tokens=load_methods(config, "none").max_cost, steps=config.run.steps)
-    if allocation.objective != "own":
-        curve = curve * weights(settings.objective, POINTS, allocation.coefficient)
-        text += f" The objective {allocation.objective} weights them by their expected pass rate on top."
-    emphasis = _emphasis(settings)
+    planner = make_planner(settings, settings.make_estimates(), seed=0)
+    emphasis = _emphasis(planner)
     if np.ptp(emphasis):
         curve = curve * emphasis / emphasis.mean()
         text = (
@@ -79,13 +77,16 @@ def implied(config: Config, design: str) -> Implied:
         )
         if allocation.policy == "adaptive":
             text += " The curve is that of the curriculum at full strength, and is flatter at a lower one."
+    if planner.objective != Own():
+        curve = curve * weights(planner.objective, POINTS, allocation.coefficient)
+        name = type(planner.objective).__name__.lower()
+        text += f' The curve includes the weights of the objective "{name}".'
     return Implied(curve.tolist(), text)
 
 
-def _emphasis(settings: Settings) -> Floats:
+def _emphasis(planner: GroupPlanner) -> Floats:
     """Return the emphasis that the policy puts on prompts with the pass rates `POINTS`, by sampling them more often or
     by weights."""
-    planner = make_planner(settings, settings.make_estimates(), seed=0)
     planner.estimates.grow(len(POINTS))
     known = Posterior.exactly(POINTS)
     view = replace(planner.prompt_stats(np.arange(len(POINTS)), 0), posterior=known)
