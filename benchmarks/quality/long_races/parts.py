@@ -33,7 +33,7 @@ class Ablation(NamedTuple):
 
 
 ABLATIONS = (
-    Ablation("the objective √p", "noisy", 'allocation.objective="mean"'),
+    *(Ablation("the objective √p", task, 'allocation.objective="mean"') for task in BUDGETS),
     Ablation("subsampling", "noisy", training_cost=0),
     Ablation("variable group sizes", "noisy", "allocation.min_rollouts=2 allocation.max_rollouts=2"),
     Ablation("the curriculum", "noisy_dead", 'allocation.options.curriculum=0 allocation.objective="power"'),
