@@ -244,6 +244,11 @@ def test_the_curve_of_the_default_has_the_weights_of_the_root_of_the_pass_rate(p
     assert default == pytest.approx(weight * without)
 
 
+@pytest.mark.parametrize("p", [0.02, 0.5, 0.98])
+def test_without_its_curriculum_the_default_follows_the_mean_reward(p: float) -> None:
+    assert objective_at(p, "sequential", policy="adaptive", options={"curriculum": 0}) == 1
+
+
 def test_raft_follows_log_p_as_far_as_its_rollouts_find_a_success() -> None:
     assert objective_at(0.5, coefficient="raft") == pytest.approx((1 - 0.5**8) / 0.5)
 

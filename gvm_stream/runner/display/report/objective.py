@@ -13,7 +13,7 @@ import numpy as np
 
 from gvm_stream.allocator.adaptive.rule import Adaptive
 from gvm_stream.allocator.arrays import Floats
-from gvm_stream.allocator.objectives import Own, weights
+from gvm_stream.allocator.objectives import Log, Objective, Own, Power, weights
 from gvm_stream.allocator.online import make_planner
 from gvm_stream.allocator.planner import GroupPlanner
 from gvm_stream.allocator.policies import make_policy
@@ -76,12 +76,20 @@ def implied(config: Config, design: str) -> Implied:
             "is for prompts that differ in their pass rate alone."
         )
         if allocation.policy == "adaptive":
-            text += " The curve is that of the curriculum at full strength, and is flatter at a lower one."
+            text += (
+                " The curve is that of the curriculum at full strength, and is flatter at a lower one. Hard prompts "
+                "count more than it shows if similar prompts are hard too."
+            )
     if planner.objective != Own():
         curve = curve * weights(planner.objective, POINTS, allocation.coefficient)
-        name = type(planner.objective).__name__.lower()
-        text += f' The curve includes the weights of the objective "{name}".'
+        text += f" The curve includes the weights of the objective {_formula(planner.objective)}."
     return Implied(curve.tolist(), text)
+
+
+def _formula(objective: Objective) -> str:
+    if isinstance(objective, Power):
+        return "√p" if objective.a == 0.5 else f"p^{objective.a:g}"
+    return "log p" if isinstance(objective, Log) else "p"
 
 
 def _emphasis(planner: GroupPlanner) -> Floats:
@@ -90,7 +98,7 @@ def _emphasis(planner: GroupPlanner) -> Floats:
     planner.estimates.grow(len(POINTS))
     known = Posterior.exactly(POINTS)
     view = replace(planner.prompt_stats(np.arange(len(POINTS)), 0), posterior=known)
-    if isinstance(planner.policy, Adaptive):
+    if isinstance(planner.policy, Adaptive) and planner.policy.curriculum:
         return planner.policy.preferences(view, np.zeros(len(POINTS), np.int64))
     if isinstance(planner, PolicyPlanner) and planner.capabilities.curriculum:
         return planner.selector.elimination.chances(view)
