@@ -421,6 +421,19 @@ def test_the_terminal_has_the_curves_as_far_as_each_arm_got(tmp_path: Path, prin
     assert "0:30" in text.partition("Accuracy over time\n")[2].splitlines()[0]
 
 
+def test_a_curve_ends_with_the_first_of_its_seeds_to_finish(tmp_path: Path, printed: Compare) -> None:
+    text = printed(*arm(tmp_path / "a", 2000, 2000), *arm(tmp_path / "b", 1000, 1500, keys=GRPO))
+    *_, second = text.partition("Accuracy over tokens\n")[2].splitlines()[:3]
+    assert second.split()[2:] == ["0.367", "0.533", "0.700", "-", "-", "-"]
+
+
+def test_json_has_the_verdicts_that_the_text_has(tmp_path: Path, printed: Compare, compared: Compare) -> None:
+    runs = *arm(tmp_path / "a", 1900, 2000, 2100), *arm(tmp_path / "b", 950, 1000, 1050, keys=GRPO)
+    verdicts, text = compared(*runs)["verdicts"], " ".join(printed(*runs).split())
+    assert {one["question"]: one["answer"] for one in verdicts}[FEWER_TOKENS] == "Yes"
+    assert all("{question} {answer}. {text}".format_map(one) in text for one in verdicts)
+
+
 def test_the_page_opens_offline_with_curves_tables_and_names_as_text(tmp_path: Path, printed: Compare) -> None:
     runs = *arm(tmp_path / NAME, 1900, 2000, 2100), *arm(tmp_path / "b", 950, 1000, 1050, keys={"model.path": NAME})
     short = run_in(tmp_path / "c", keys=GRPO, accuracies=(0.2, 0.3), outcome="interrupted")

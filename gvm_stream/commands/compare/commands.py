@@ -79,6 +79,7 @@ def _report(paths: Sequence[Path], page: Path | None, options: argparse.Namespac
     import msgspec
 
     from gvm_stream.commands.compare.comparison import compare
+    from gvm_stream.commands.compare.conclusions import conclusions
     from gvm_stream.commands.compare.runs import read_runs
 
     runs, left_out = read_runs(paths)
@@ -88,7 +89,11 @@ def _report(paths: Sequence[Path], page: Path | None, options: argparse.Namespac
 
         write_atomically(page, render(comparison).encode())
     if options.json:
-        sys.stdout.write(plain(msgspec.json.encode(comparison).decode()) + "\n")
+        verdicts = [
+            {"question": one.question, "answer": one.answer, "text": one.text} for one in conclusions(comparison)
+        ]
+        content = {"verdicts": verdicts, **msgspec.to_builtins(comparison)}
+        sys.stdout.write(plain(msgspec.json.encode(content).decode()) + "\n")
         return
     from gvm_stream.commands.compare.view import show
 

@@ -85,7 +85,7 @@ def _check_keys(config: Config, typed: Mapping[str, object], file: Path) -> None
     if not config.run.max_total_tokens:
         raise ConfigError(
             f"{file} has no {BUDGET}, the generated plus trained tokens that each run gets; expected a budget such as "
-            f"--{BUDGET}=1e6, of which a batch uses those of {step_budget(config.allocation):,} responses up to twice"
+            f"--{BUDGET}=1e6, enough for many batches of {step_budget(config.allocation):,} responses"
         )
     if not config.evaluates:
         raise ConfigError(f"{file} has no held-out prompts to compare by; expected data.heldout or data.heldout_share")

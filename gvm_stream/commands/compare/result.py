@@ -83,10 +83,12 @@ class ArmResult(msgspec.Struct, frozen=True):
         return all(at < NEAR * getattr(run, cost)[1] for run in self.runs)
 
     def accuracy_at(self, cost: Cost, at: float) -> MeanInterval | None:
-        """Return the accuracy at a cost in tokens or seconds, interpolated, over the runs that reached that cost."""
+        """Return the accuracy at a cost in tokens or seconds, interpolated; None beyond the end of a finished run. A
+        run that was cut short counts as far as it got."""
+        if at > max(self.evaluated_at(cost)):
+            return None
         curves = [(getattr(run, cost), run.accuracy) for run in self.runs]
-        values = [float(np.interp(at, x, y)) for x, y in curves if at <= max(x)]
-        return mean_interval(values) if values else None
+        return mean_interval([float(np.interp(at, x, y)) for x, y in curves if at <= max(x)])
 
     def evaluated_at(self, cost: Cost) -> Sequence[float]:
         """Return the tokens or seconds at the evaluations of the shortest finished run, or else of the longest run."""
