@@ -50,13 +50,15 @@ def test_a_saving_has_no_upper_bound_if_the_baseline_may_not_have_learned():
 def test_the_manual_has_the_recorded_runs_with_the_real_model():
     assert {json.loads(line)["trial"] for line in RACES.read_text().splitlines()} <= {*map(str, savings.trials())}
     assert f"\n\n{savings.table(RACES)}\n\n" in MANUAL
+    assert f"\n\n{savings.savings(RACES)}\n\n" in MANUAL
 
 
 def test_the_readme_has_the_times_and_accuracies_of_those_runs():
     readme = (ROOT / "README.md").read_text()
-    for name in ("TRL", "default"):
-        runs = read(RACES)[savings.TASK, "proof", *savings.ARMS[name]]
-        assert f"| {mean(runs, 'seconds') / 60:.0f} minutes | {mean(runs, 'greedy'):.0%} |".replace("%", " %") in readme
+    for arm in savings.ARMS.values():
+        runs = read(RACES)[savings.TASK, "proof", savings.TOKENS, arm]
+        minutes, percent = mean(runs, "seconds") / 60, 100 * mean(runs, "greedy")
+        assert f"| {len(runs)} | {minutes:.0f} minutes | {percent:.0f} %" in readme
 
 
 def test_the_manual_has_the_recorded_runs_without_each_part_of_the_rule():

@@ -20,7 +20,7 @@ Runs = dict[int, dict[str, Any]]
 """The results of an arm at one budget, by seed."""
 Arms = dict[tuple[str, str, int, str], Runs]
 """Runs by task, split, budget and arm."""
-COUNTS = "tokens", "trained_tokens", "seconds", "gpu_seconds"
+COUNTS = "tokens", "prompt_tokens", "trained_tokens", "seconds", "gpu_seconds"
 """The costs in a result."""
 GRID = 1000
 
