@@ -162,6 +162,18 @@ def test_runs_that_differ_in_seed_and_place_are_one_arm(tmp_path: Path, compared
     assert found["differing_keys"] == {"allocation.options": [{}, {"unbiased": True}]}
 
 
+def test_the_folder_of_a_comparison_stands_for_its_ended_runs_with_the_control_first(tmp_path: Path) -> None:
+    for seed in (0, 1):
+        run_in(tmp_path / f"allocation-{seed}", keys={"run.seed": seed})
+        run_in(tmp_path / f"control-{seed}", keys={"run.seed": seed, **UNIFORM})
+    (tmp_path / "control-2").mkdir()
+    (tmp_path / "control-2" / "config.json").touch()
+    (tmp_path / "comparison.html").touch()
+    runs, left_out = read_runs([tmp_path])
+    assert [run.name for run in runs] == ["control-0", "control-1", "allocation-0", "allocation-1"]
+    assert [sentence.split(":")[0] for sentence in left_out] == ["control-2 is left out"]
+
+
 def test_tokens_and_time_to_an_accuracy_with_their_ratios(tmp_path: Path, compared: Compare) -> None:
     runs = *arm(tmp_path / "a", 1800, 2000, 2200), *reversed(arm(tmp_path / "b", 900, 1000, 1100, keys=GRPO))
     first, second = compared(*runs, "--accuracy", "0.5")["arms"]

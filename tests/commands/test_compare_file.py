@@ -76,6 +76,8 @@ def test_a_comparison_continues_on_another_port_and_with_more_seeds_but_not_with
     assert len(plan(FILE, [BUDGET, "--stream.address=tcp://127.0.0.1:1"], seeds=3).runs) == 6
     with pytest.raises(ConfigError, match=r"control-0 with run.max_total_tokens = 200000.0 instead of 100000.0"):
         plan(FILE, ["--run.max_total_tokens=2e5"], seeds=1)
+    with pytest.raises(ConfigError, match=r"control-0 with learner.lr = 0.001 instead of"):
+        plan(FILE, [BUDGET, "--learner.lr=1e-3"], seeds=1)
 
 
 @pytest.mark.parametrize(

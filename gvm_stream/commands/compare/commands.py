@@ -23,8 +23,9 @@ def add_command(parser: argparse.ArgumentParser) -> None:
         nargs="+",
         type=Path,
         metavar="FILE|RUN",
-        help="a configuration in TOML, to run with and without allocation; or directories of runs, or their "
-        "report.json, of which those that differ only in the seed are one arm, and the first arm is the baseline",
+        help="a configuration in TOML, to run with and without allocation; or the folder that this has made; or "
+        "directories of runs, or their report.json, of which those that differ only in the seed are one arm, and the "
+        "first arm is the baseline",
     )
     parser.add_argument("--seeds", type=int, metavar="N", help=f"number of seeds for a FILE (default: {SEEDS})")
     target = parser.add_mutually_exclusive_group()

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from gvm_stream.broker.resume.allowed_changes import changes, read_config
 from gvm_stream.commands.compare.control import GROUP_SIZE, control_keys, control_of
 from gvm_stream.commands.compare.keys import INCIDENTAL
+from gvm_stream.commands.compare.runs import ALLOCATION, CONTROL
 from gvm_stream.config import UNLIMITED_STEPS, Config, EvalSection, step_budget
 from gvm_stream.config.file import Resolved, resolve_config
 from gvm_stream.config.origins import KeyOrigin
@@ -55,9 +56,9 @@ def plan(file: Path, overrides: Sequence[str], seeds: int) -> Experiment:
 
     runs = []
     for seed in range(config.run.seed, config.run.seed + seeds):
-        runs += [_as_control(resolved("control", seed), file), resolved("allocation", seed)]
+        runs += [_as_control(resolved(CONTROL, seed), file), resolved(ALLOCATION, seed)]
     for one in runs:
-        _require_same_keys(one.config)
+        _require_same_keys(one.config, typed.values)
     notes = [_description(runs[0].config, folder, seeds)]
     if replaced := [key for key in OTHER_ENDS if origins[key].is_given]:
         notes.append(f"{BUDGET} takes the place of the file's {' and '.join(replaced)}.")
@@ -102,14 +103,16 @@ def _as_control(own: Resolved, file: Path) -> Resolved:
     return Resolved(control_of(own.config, str(file)), origins)
 
 
-def _require_same_keys(config: Config) -> None:
-    """Raise ConfigError if the directory has a run with other keys, which would not compare with the new ones."""
+def _require_same_keys(config: Config, typed: Mapping[str, object]) -> None:
+    """Raise ConfigError if the directory has a run with other keys, which would not compare with the new ones. The
+    keys that were `typed` are named first, since others may only follow from them."""
     if not (before := read_config(Path(config.run.dir, "config.json"))):
         return
-    if changed := [text for key, text in changes(before, config).items() if not key.startswith(INCIDENTAL)]:
+    if changed := {key: text for key, text in changes(before, config).items() if not key.startswith(INCIDENTAL)}:
+        named = " and ".join(changed[key] for key in sorted(changed, key=lambda key: key not in typed))
         raise ConfigError(
-            f"the comparison cannot continue in {config.run.dir} with {' and '.join(changed)}; expected the keys that "
-            "it began with, or another --run.dir"
+            f"the comparison cannot continue in {config.run.dir} with {named}; expected the keys that it began with, "
+            "or another --run.dir"
         )
 
 

@@ -25,6 +25,9 @@ from gvm_stream.stream.protocol.membership import is_open
 from gvm_stream.stream.report.heldout_scores import Measure, bounded, is_complete, success_guessed, unpaired_margin
 from gvm_stream.stream.report.schema import HeldoutChange, RunReport, rows_by_reason
 
+ARMS = CONTROL, ALLOCATION = "control", "allocation"
+"""The runs of a file's comparison have directories with the name ARM-SEED."""
+
 Cost = Literal["tokens", "seconds"]
 Amount = Annotated[float, Meta(ge=0, le=1e18)]
 Score = Annotated[float, Meta(ge=-1e18, le=1e18)]
@@ -147,7 +150,7 @@ class ComparedRun(msgspec.Struct, frozen=True):
 def read_runs(paths: Sequence[Path]) -> tuple[list[ComparedRun], list[str]]:
     """Return the runs that have a curve, each once, and sentences on what is left out. Raise DataError if there is
     no such run, or if a report cannot be used."""
-    files = {Path(os.path.realpath(report_file(path))): path for path in paths}
+    files = {Path(os.path.realpath(report_file(run))): run for path in paths for run in _runs_in(path)}
     places = [file.parent if file.name == REPORT else file.with_suffix("") for file in files]
     root = os.path.commonpath([place.parent for place in places])
     runs, left_out = [], []
@@ -173,6 +176,13 @@ def read_runs(paths: Sequence[Path]) -> tuple[list[ComparedRun], list[str]]:
     if not runs:
         raise DataError(f"there is no run to compare: {' '.join(left_out)}")
     return runs, left_out
+
+
+def _runs_in(path: Path) -> list[Path]:
+    """Return the runs in the folder of a file's comparison, with the control's first. Any other path is one run."""
+    if os.path.exists(path / "config.json") or os.path.exists(report_file(path)):
+        return [path]
+    return [run for arm in ARMS for run in sorted(path.glob(f"{arm}-*"))] or [path]
 
 
 def _read(path: Path, name: str) -> ComparedRun:
