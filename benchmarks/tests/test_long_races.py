@@ -49,16 +49,22 @@ def test_a_saving_has_no_upper_bound_if_the_baseline_may_not_have_learned():
 
 def test_the_manual_has_the_recorded_runs_with_the_real_model():
     assert {json.loads(line)["trial"] for line in RACES.read_text().splitlines()} <= {*map(str, savings.trials())}
-    assert f"\n\n{savings.table(RACES)}\n\n" in MANUAL
-    assert f"\n\n{savings.savings(RACES)}\n\n" in MANUAL
+    for table in (savings.table, savings.savings, savings.tuning):
+        assert f"\n\n{table(RACES)}\n\n" in MANUAL
+
+
+def test_trl_races_with_the_best_of_its_rates_which_is_neither_the_lowest_nor_the_highest():
+    greedy = savings.greedy_by_rate(RACES)
+    assert max(greedy, key=greedy.get) == savings.TRL_RATE
+    assert savings.TRL_RATE in sorted(greedy, key=float)[1:-1]
 
 
 def test_the_readme_has_the_times_and_accuracies_of_those_runs():
     readme = (ROOT / "README.md").read_text()
-    for arm in savings.ARMS.values():
-        runs = read(RACES)[savings.TASK, "proof", savings.TOKENS, arm]
+    for _, tokens, arm in savings.ARMS.values():
+        runs = read(RACES)[savings.TASK, "proof", tokens, arm]
         minutes, percent = mean(runs, "seconds") / 60, 100 * mean(runs, "greedy")
-        assert f"| {len(runs)} | {minutes:.0f} minutes | {percent:.0f} %" in readme
+        assert f"| {tokens:,} | {len(runs)} | {minutes:.0f} minutes | {percent:.0f} %" in readme
 
 
 def test_the_manual_has_the_recorded_runs_without_each_part_of_the_rule():
