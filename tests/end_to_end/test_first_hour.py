@@ -64,7 +64,8 @@ def test_the_example_and_the_users_own_data_run_after_an_installation(command, e
         return done.stdout
 
     def run(*arguments):
-        small = ["--run.steps=1", "--eval.prompts=4", "--eval.samples=1", "--metrics.port=0"]
+        # Several batches, since a single one can have only groups that agree, and so train on nothing.
+        small = ["--run.steps=4", "--eval.prompts=4", "--eval.samples=1", "--metrics.port=0"]
         return gvm_stream("run", *arguments, *small, f"--stream.address={free_address()}")
 
     def report(name):

@@ -36,8 +36,9 @@ def test_a_measured_rate_is_reported_and_survives_a_resume_until_one_is_given(tm
 
 
 def test_a_given_rate_that_wrecks_the_model_is_named_by_summary_result_status_and_export(tmp_path, capfd):
-    result = trained(tmp_path / "run", steps=5, lr=0.02)
-    assert result.report["history"]["steps"][0]["stats"]["lr"] == 0.02
+    """Either of the first two batches can have only groups that agree, and so make no update."""
+    result = trained(tmp_path / "run", steps=5, lr=0.02, max_tokens=80)
+    assert {row["stats"]["lr"] for row in result.report["history"]["steps"] if row["trained"]} == {0.02}
     assert result.accuracy_after < result.accuracy_before
     result.save_model()
     printed = capfd.readouterr()
