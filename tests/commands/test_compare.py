@@ -42,6 +42,7 @@ def run_in(
     trained: int = 0,
     seconds: float = 10.0,
     start_s: float = 0.0,
+    fault: str = "messages_refused",
     **changes: Any,
 ) -> Path:
     """A run with these generated `tokens`, `trained` ones and `seconds` from one evaluation to the next."""
@@ -65,7 +66,7 @@ def run_in(
     steps = [step_row(step, computed_tokens=trained) for step in range(len(rows) - 1)]
     values = dotted(msgspec.to_builtins(CONFIG)) | {"run.dir": str(folder), "data.heldout": "heldout.jsonl"}
     folder.mkdir(parents=True)
-    content = report(Record(steps, rows), config=nested(values | (keys or {})), **changes)
+    content = report(Record(steps, rows), config=nested(values | (keys or {})), faults={fault: 1}, **changes)
     (folder / "report.json").write_text(json.dumps(content))
     return folder
 
@@ -162,16 +163,17 @@ def test_runs_that_differ_in_seed_and_place_are_one_arm(tmp_path: Path, compared
     assert found["differing_keys"] == {"allocation.options": [{}, {"unbiased": True}]}
 
 
-def test_the_folder_of_a_comparison_stands_for_its_ended_runs_with_the_control_first(tmp_path: Path) -> None:
+def test_the_folder_of_a_comparison_stands_for_its_finished_runs_with_the_control_first(tmp_path: Path) -> None:
     for seed in (0, 1):
         run_in(tmp_path / f"allocation-{seed}", keys={"run.seed": seed})
         run_in(tmp_path / f"control-{seed}", keys={"run.seed": seed, **UNIFORM})
     (tmp_path / "control-2").mkdir()
     (tmp_path / "control-2" / "config.json").touch()
+    run_in(tmp_path / "allocation-2", keys={"run.seed": 2}, accuracies=RISING[:2], outcome="interrupted")
     (tmp_path / "comparison.html").touch()
     runs, left_out = read_runs([tmp_path])
     assert [run.name for run in runs] == ["control-0", "control-1", "allocation-0", "allocation-1"]
-    assert [sentence.split(":")[0] for sentence in left_out] == ["control-2 is left out"]
+    assert [sentence.split(":")[0] for sentence in left_out] == ["control-2 is left out", "allocation-2 is left out"]
 
 
 def test_tokens_and_time_to_an_accuracy_with_their_ratios(tmp_path: Path, compared: Compare) -> None:
@@ -279,6 +281,18 @@ def test_a_lead_in_sampled_accuracy_alone_is_no_saving(tmp_path: Path, printed: 
     assert "Without greedy evaluations, all runs are judged by sampled accuracy" in " ".join(printed(*sampled).split())
     assert set(answers(*both).values()) == {"No lead is shown", "No saving is shown"}
     assert "To a held-out greedy accuracy of 0.53" in printed(*both)
+
+
+@pytest.mark.parametrize("fault", ["allocator_restarts", "learners_lost", "producers_lost"])
+def test_an_arm_with_a_restart_can_be_called_faster_but_not_slower(tmp_path: Path, fault: str) -> None:
+    def verdicts(name: str, slow: dict[str, str], fast: dict[str, str]) -> list[str]:
+        first = arm(tmp_path / name / "a", 2000, 2010, 1990, seconds=20, **slow)
+        second = arm(tmp_path / name / "b", 1000, 1010, 990, keys=GRPO, **fast)
+        found, reverse = answers(*first, *second), answers(*second, *first)
+        return [found[FEWER_TOKENS], found[LESS_TIME], found[AT_EQUAL_TIME], reverse[LESS_TIME]]
+
+    assert verdicts("fast", {}, {"fault": fault}) == ["Yes", "Yes", "Yes", "No, it needs more"]
+    assert verdicts("slow", {"fault": fault}, {}) == ["Yes", *3 * ["Cannot be told"]]
 
 
 def test_a_greedy_curve_compares_with_the_greedy_ends_of_a_sampled_one(tmp_path: Path, compared: Compare) -> None:

@@ -127,7 +127,10 @@ def _result(
 def _curves(run: ComparedRun) -> RunCurves:
     first, last, curve = run.evaluations[0], run.evaluations[-1], run.curve("tokens")
     costs = curve.cost, run.curve("seconds").cost
-    found = RunCurves(run.name, run.config["run.seed"], run.outcome, *costs, curve.accuracy, changes=last.changes)
+    seed = run.config["run.seed"]
+    found = RunCurves(
+        run.name, seed, run.outcome, *costs, curve.accuracy, changes=last.changes, restarted=run.restarted
+    )
     if not (first.greedy and last.greedy):
         return found
     greedy, sampled = (first.greedy.accuracy, last.greedy.accuracy), (first.accuracy or 0.0, last.accuracy or 0.0)

@@ -36,8 +36,9 @@ def _lead(comparison: RunComparison, number: int, cost: Cost) -> Conclusion:
     text += f" ({mean - half:+.3f} to {mean + half:+.3f})."
     if abs(mean) <= half:
         return Conclusion(question, "No lead is shown", "unclear", f"{text} The interval includes 0.")
-    if (first if mean > 0 else arm).is_unseen_at(cost, at):
-        return Conclusion(question, "Cannot be told", "unclear", f"{text} {UNSEEN}")
+    behind = first if mean > 0 else arm
+    if doubt := UNSEEN if behind.is_unseen_at(cost, at) else _time_lost(behind, cost):
+        return Conclusion(question, "Cannot be told", "unclear", f"{text} {doubt}")
     if mean > 0:
         return Conclusion(question, "Yes", "good", text)
     return Conclusion(question, "No, it is worse", "bad", text)
@@ -57,13 +58,22 @@ def _saving(comparison: RunComparison, number: int, cost: Cost) -> Conclusion:
     low, high = needed.ratio["interval"]
     if low <= 1 <= high:
         return Conclusion(question, "No saving is shown", "unclear", f"{text} The interval includes 1.")
-    if (first if low > 1 else arm).reaches_target_unseen:
-        return Conclusion(question, "Cannot be told", "unclear", f"{text} {UNSEEN}")
+    behind = first if low > 1 else arm
+    if doubt := UNSEEN if behind.reaches_target_unseen else _time_lost(behind, cost):
+        return Conclusion(question, "Cannot be told", "unclear", f"{text} {doubt}")
     if low > 1:
         return Conclusion(question, "Yes", "good", text)
     if needed.at_least:
         return Conclusion(question, "Cannot be told", "unclear", f"{text} A longer run of arm 1 would tell.")
     return Conclusion(question, "No, it needs more", "bad", text)
+
+
+def _time_lost(behind: ArmResult, cost: Cost) -> str:
+    """Return a sentence if restarts may be why this arm is behind, and otherwise an empty string."""
+    names = ", ".join(run.name for run in behind.runs if run.restarted)
+    if cost != "seconds" or not names:
+        return ""
+    return f"A restart may have caused that: run {names} again from the beginning."
 
 
 def _has_one_seed(*arms: ArmResult) -> bool:

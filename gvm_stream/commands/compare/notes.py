@@ -53,8 +53,8 @@ def _about_measures(run: ComparedRun, measure: Measure) -> Iterator[str]:
         yield "The change has no interval, as with a single held-out prompt."
     if not run.counts_training:
         yield "The report has no trained tokens, so only the generated tokens of all runs count."
-    if run.restarts:
-        yield "The time may include a further start and repeated batches, since the run was resumed or restarted."
+    if run.restarted:
+        yield "The time may include a further start and repeated batches, since the run was resumed or lost a process."
 
 
 def about_arm(arm: ArmResult, measure: Measure, beside_allocation: Sequence[str]) -> Iterator[str]:

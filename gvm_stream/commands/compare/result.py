@@ -43,6 +43,8 @@ class RunCurves(msgspec.Struct, frozen=True):
     """Changes from the first evaluation to the last, paired by prompt."""
     sampled: tuple[float, float] | None = None
     """The measure with sampling at these two evaluations, if the run has both."""
+    restarted: bool = False
+    """Whether the run was resumed or lost a process, which adds to its time."""
 
 
 class ArmResult(msgspec.Struct, frozen=True):

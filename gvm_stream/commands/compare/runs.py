@@ -27,6 +27,7 @@ from gvm_stream.stream.report.schema import HeldoutChange, RunReport, rows_by_re
 
 ARMS = CONTROL, ALLOCATION = "control", "allocation"
 """The runs of a file's comparison have directories with the name ARM-SEED."""
+RESTARTS = "allocator_restarts", "learners_lost", "producers_lost"
 
 Cost = Literal["tokens", "seconds"]
 Amount = Annotated[float, Meta(ge=0, le=1e18)]
@@ -99,7 +100,8 @@ class ComparedRun(msgspec.Struct, frozen=True):
     """The verdict on the run alone, by measure."""
     counts_training: bool = True
     """False if the report does not have the trained tokens."""
-    restarts: int = 0
+    restarted: bool = False
+    """Whether the run was resumed or lost a process, which adds to its time."""
     judged_greedily: bool = False
     """Whether `points` are the greedy evaluations."""
 
@@ -163,7 +165,9 @@ def read_runs(paths: Sequence[Path]) -> tuple[list[ComparedRun], list[str]]:
                 raise
             left_out.append(f"{name} is left out: it has not ended, or was killed, and has no {REPORT} yet.")
             continue
-        if run.evaluations[1:] and run.evaluations[0].step:
+        if run.outcome != "finished" and path not in paths:  # it was found in the folder of a comparison
+            left_out.append(f"{name} is left out: it has not used up its budget ({run.outcome}).")
+        elif run.evaluations[1:] and run.evaluations[0].step:
             left_out.append(f"{name} is left out: its first evaluation is of another measure, or lacks verdicts.")
         elif len(run.evaluations) > 1:
             runs.append(run)
@@ -207,7 +211,7 @@ def _read(path: Path, name: str) -> ComparedRun:
     with suppress(*DAMAGED):  # a damaged entry only loses a note
         run = replace(run, verdicts={measure: verdict_of(report, measure) for measure in get_args(Measure)})
     with suppress(*DAMAGED):
-        run = replace(run, restarts=int(report["faults"]["allocator_restarts"]))
+        run = replace(run, restarted=any(report["faults"].get(fault) for fault in RESTARTS))
     return run
 
 
