@@ -30,7 +30,7 @@ ARMS = {
     TRL: (SEEDS[:3], TOKENS, TRL_BY_RATE[TRL_RATE]),
     CONTROL: (SEEDS, TOKENS, CONTROL),
     DEFAULT: (SEEDS, TOKENS, f"{UNTUNED} learner.checkpoint_every=20 learner.keep_checkpoints=0"),
-    LONGER: (SEEDS[:1], 2 * TOKENS, UNTUNED),
+    LONGER: (SEEDS[:3], 2 * TOKENS, UNTUNED),
 }
 """The seeds, the budget and the `Trial.arm` by name. The default's checkpoint is evaluated too, at about two thirds
 of its run."""
