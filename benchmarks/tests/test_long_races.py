@@ -48,7 +48,7 @@ def test_a_saving_has_no_upper_bound_if_the_baseline_may_not_have_learned():
 
 
 def test_the_manual_has_the_recorded_runs_with_the_real_model():
-    assert {json.loads(line)["trial"] for line in RACES.read_text().splitlines()} <= {*map(str, savings.trials())}
+    assert {json.loads(line)["trial"] for line in RACES.read_text().splitlines()} == {*map(str, savings.trials())}
     for table in (savings.table, savings.savings, savings.tuning):
         assert f"\n\n{table(RACES)}\n\n" in MANUAL
 
