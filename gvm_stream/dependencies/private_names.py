@@ -18,6 +18,8 @@ NAMES = {
     "leaves": "torch.utils._pytree:tree_leaves",
     "map of leaves": "torch.utils._pytree:tree_map_only",
     "native bfloat16": "torch:ops.mkldnn._is_mkldnn_bf16_supported",
+    "flash attention, forward": "torch:ops.aten._flash_attention_forward",
+    "flash attention, backward": "torch:ops.aten._flash_attention_backward",
     "attention kernel": "transformers:PreTrainedConfig._attn_implementation",
 }
 """Paths of the form `module:name`, by what they are. The functions below are the only way to them."""
@@ -106,6 +108,12 @@ def has_native_bfloat16() -> bool:
         return bool(find(NAMES["native bfloat16"])())
     except ImportError:
         return False
+
+
+def flash_attention(direction: str) -> Any:  # noqa: ANN401
+    """Return torch's kernel for the "forward" or the "backward" pass. Its public function keeps the keys and values
+    that it is given."""
+    return find(NAMES[f"flash attention, {direction}"])
 
 
 def attention_kernel(config: object) -> str:

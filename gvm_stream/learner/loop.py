@@ -115,6 +115,8 @@ class Learner:
         self._saving.plan_copies(self._publisher)
         if self._step == self._committed:
             self._publish()
+        with feed.busy():
+            self._trainer.warm_up()
         while self._step < self._steps:
             asked_at = time.monotonic()
             with self._metrics.timing("gvm_learner_wait_seconds"):
@@ -178,15 +180,18 @@ class Learner:
             self._published,
         )
         self._publisher = Publisher(config, self._published, self._model, feed, self._ranks, self._best.announcement)
-        feed.watch(self._publisher.trouble)
+        feed.watch(lambda: self._publisher.trouble() or self._publisher.is_file_missing())
 
     def _recover(self) -> bool:
-        """Publish anew, in the run directory, if engines cannot get the newest weights, and return whether. If they
-        could not be written there either, save a checkpoint and raise WeightsError."""
+        """Publish anew if engines cannot get the newest weights, and return whether: in a file if they are on the GPU
+        alone, or else in the run directory. If they could not be written there either, save a checkpoint and raise
+        WeightsError."""
         self._publisher.wait()
         trouble, failed = self._ranks.share((self._publisher.trouble(), bool(self._publisher.failure)))
         if not trouble:
-            return False
+            if missing := self._publisher.is_file_missing():
+                self._publish()
+            return missing
         if failed and not self._saving.weights_elsewhere:
             if self._saving.step < self._step:
                 self._save()
@@ -220,8 +225,9 @@ class Learner:
         if batch.step >= self._committed:
             self._changed |= result.trained
             due = self._changed and self._step % self._config.learner.publish_every == 0
-            if due or self._best.is_evaluated(self._step):  # also after a skipped batch, since they may be the best
-                self._publish(batch.groups if result.trained else ())
+            evaluated = self._best.is_evaluated(self._step)
+            if due or evaluated:  # also after a skipped batch, since they may be the best
+                self._publish(batch.groups if result.trained else (), needs_file=evaluated)
             self._report(batch, result, waited_s)
         elif self._step == self._committed:
             self._publish()
@@ -247,13 +253,20 @@ class Learner:
     def _at_the_end(self) -> bool:
         return self._step == self._steps
 
-    def _publish(self, groups: Sequence[TrainGroup] = ()) -> None:
+    def _publish(self, groups: Sequence[TrainGroup] = (), *, needs_file: bool = True) -> None:
         """The last version is only evaluated, so it has the average of the weights if there is one."""
         started = time.monotonic()
         self._version, self._changed = self._version + 1, False
         set_version(self._version)
         with self._feed.busy(), self._trainer.averaged() if self._at_the_end else nullcontext():
-            self._publisher.publish(self._version, self._step, copy=self._saving.copies, groups=groups)
+            self._publisher.publish(
+                self._version,
+                self._step,
+                copy=self._saving.copies,
+                groups=groups,
+                rounded=self._trainer.rounded_weights(),
+                needs_file=needs_file,
+            )
         self._metrics.observe("gvm_publish_seconds", time.monotonic() - started)
 
     def _save(self, *, timed: bool = False) -> None:

@@ -6,7 +6,7 @@ import logging
 import math
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 import torch
+from torch import Tensor
 from transformers import PreTrainedModel
 
 from gvm_stream.allocator.types import Disposition
@@ -95,8 +96,8 @@ class _Done(NamedTuple):
 class Trainer:
     """Trains `model` and owns its optimiser. It is not thread-safe, and everything happens on the device of the model.
 
-    With a `model.dtype` of 16 bits and a model loaded in float32, passes run under autocast with the weights
-    that are published, and the float32 weights are the master weights. With several ranks, each calls the same methods
+    With a `model.dtype` of 16 bits and a model loaded in float32, passes run with the rounded copy
+    that is published, and the float32 weights are the master weights. With several ranks, each calls the same methods
     with the same groups, and `model` must be sharded before. If there is a KL penalty, the reference model is loaded as
     well. Raise ConfigError for an unknown or invalid advantage, loss or optimiser.
     """
@@ -160,7 +161,7 @@ class Trainer:
         variance = self._variance.measure(decoded, step, on_progress) if plan.rows else None
         variance_seconds = time.monotonic() - planned
         done: list[_Done] = []
-        with self._gradient.as_published() if self._methods.learner else nullcontext():  # only methods make passes
+        with self._gradient.rounded.in_use() if self._methods.learner else nullcontext():  # only methods make passes
             packed = self._guard.run(lambda: self._gradient.prepare(parts, on_progress))
         self._control.begin_batch(step, batches, decoded, updates)
         for mini_batch, prepared in zip(dealt, packed, strict=True):
@@ -271,11 +272,26 @@ class Trainer:
         if self._average is not None:
             self._average.load_state_dict(state)
         self._optimizers.load_state_dict(state["optimizer"], dict(self._model.named_parameters()))
+        self._gradient.rounded.outdate()
+
+    def rounded_weights(self) -> dict[str, Tensor] | None:
+        """Return `RoundedWeights.by_name`."""
+        return self._gradient.rounded.by_name()
+
+    def warm_up(self) -> None:
+        """Compile the layers with a pass over made-up samples, so that the first batch need not wait for that."""
+        if self._config.learner.compile:
+            with self._gradient.rounded.in_use():
+                self._guard.run(self._gradient.warm_up)
 
     @contextmanager
     def averaged(self) -> Iterator[None]:
         """Return a context in which the model has the average of its weights, if there is one."""
-        with self._optimizers.averaged(), self._average.exchanged() if self._average else nullcontext():
+        with ExitStack() as stack:
+            stack.callback(self._gradient.rounded.outdate)
+            stack.enter_context(self._optimizers.averaged())
+            stack.enter_context(self._average.exchanged() if self._average else nullcontext())
+            self._gradient.rounded.outdate()
             yield
 
     def _empty_replay(self) -> SuccessReplay:
@@ -307,7 +323,7 @@ class Trainer:
         noise_seed = step if measured and len(parts) > 2 else None
         norm, clipped_norm, lr, started = 0.0, 0.0, 0.0, time.monotonic()
         try:
-            with self._gradient.as_published():
+            with self._gradient.rounded.in_use():
                 packed, noise, chosen, metrics = self._loss_scale.run(
                     partial(self._passes, prepared, plan, noise_seed, on_progress),
                     self._overflowed,
@@ -375,6 +391,7 @@ class Trainer:
             return 0.0, Skip(cause, f"the gradient norm is {norm} over {named(metrics.group_ids)}")
         peak, scale = self._control.rate(self.trained_steps), self._rates.scale(self.trained_steps, metrics)
         self._optimizers.step(scale * (peak / self._config.learner.base_lr))
+        self._gradient.rounded.outdate()
         self.trained_steps += 1
         if self._average is not None:
             self._average.update()

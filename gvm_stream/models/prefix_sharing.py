@@ -13,6 +13,7 @@ from transformers import AttentionInterface, AttentionMaskInterface, PreTrainedM
 
 from gvm_stream.common.gpu_info import BFLOAT16
 from gvm_stream.dependencies.private_names import attention_kernel
+from gvm_stream.models import packed_attention
 from gvm_stream.models.kernels import avoid_cudnn_attention
 from gvm_stream.models.loading import text_model
 from gvm_stream.models.precision import fast_attention
@@ -69,6 +70,17 @@ def has_flash_attention(dtype: torch.dtype, device: torch.device) -> bool:
     return dtype != torch.float32 and torch.cuda.get_device_capability(device)[0] >= BFLOAT16
 
 
+def has_packed_attention(model: PreTrainedModel, dtype: torch.dtype, device: torch.device) -> bool:
+    """Return whether the prefix trees of a model take `packed_attention` in passes of this type."""
+    text = model.config.get_text_config()
+    head_size = getattr(text, "head_dim", None) or text.hidden_size // text.num_attention_heads
+    return (
+        kernel_of(model) == "sdpa"
+        and packed_attention.is_available(device)
+        and packed_attention.takes(dtype, head_size)
+    )
+
+
 _KERNELS = AttentionInterface()
 
 
@@ -94,8 +106,12 @@ def _attention(
     value: Tensor,
     attention_mask: object,
     shared_attention: Any = None,  # noqa: ANN401
-    **options: object,
+    **options: Any,  # noqa: ANN401
 ) -> Any:  # noqa: ANN401
+    paths = getattr(shared_attention, "paths", None)
+    if name == "sdpa" and paths is not None and packed_attention.takes(value.dtype, value.shape[-1]):
+        scale, window = options.get("scaling"), options.get("sliding_window")
+        return packed_attention.packed_attention(paths, query, key, value, scale, window), None
     kernel = sys.modules[module.forward.__module__].eager_attention_forward if name == "eager" else _KERNELS[name]
     if name == "sdpa" and query.is_cuda and not has_flash_attention(value.dtype, value.device):
         kernel = _memory_efficient

@@ -22,7 +22,9 @@ DROPPED_BITS = {torch.bfloat16: 16, torch.float16: 13}
 """Number of mantissa bits that float32 has beyond each type."""
 BLOCK = 1 << 20
 """Number of weights that are processed at a time."""
-_LARGEST_NAN = 0x7FFF0000
+GPU_BLOCK = 8 * BLOCK
+"""The same on a GPU, where launching a kernel costs more than a smaller block does."""
+LARGEST_NAN = 0x7FFF0000
 """Random bits would carry into the sign of a larger NaN, such as that of CUDA, and make it 0."""
 
 
@@ -42,14 +44,15 @@ def rounded(weight: Tensor, dtype: torch.dtype, row: int = 0, column: int = 0) -
     matrix, spacing = weight.detach().reshape(-1, *weight.shape[-1:] or [1]), 1 << DROPPED_BITS[dtype]
     # The exclusive or of a number for the row and one for the column is uniform, and independent for any two weights.
     of_rows, of_columns = (
-        _random_bits(axis, (first + size).bit_length())[first : first + size].to(weight.device, non_blocking=True)
+        random_bits(axis, (first + size).bit_length())[first : first + size].to(weight.device, non_blocking=True)
         % spacing
         for axis, (first, size) in enumerate(zip((row, column), matrix.shape, strict=True))
     )
-    result, height = torch.empty_like(matrix, dtype=dtype), max(1, BLOCK // len(of_columns))
+    result = torch.empty_like(matrix, dtype=dtype)
+    height = max(1, (BLOCK if weight.is_cpu else GPU_BLOCK) // len(of_columns))
     for first in range(0, len(matrix), height):
         rows = slice(first, first + height)
-        bits = matrix[rows].float().view(torch.int32).clamp(max=_LARGEST_NAN).add_(of_rows[rows, None] ^ of_columns)
+        bits = matrix[rows].float().view(torch.int32).clamp(max=LARGEST_NAN).add_(of_rows[rows, None] ^ of_columns)
         result[rows] = bits.bitwise_and_(-spacing).view(torch.float32)
     return result.reshape(weight.shape)
 
@@ -110,6 +113,6 @@ class KeptUpdate:
 
 
 @lru_cache(maxsize=64)
-def _random_bits(seed: int, log_size: int) -> Tensor:
+def random_bits(seed: int, log_size: int) -> Tensor:
     """Return 2^`log_size` numbers of 16 bits. numpy keeps this generator's stream the same in all its releases."""
     return torch.from_numpy(np.random.RandomState(seed).randint(1 << 16, size=1 << log_size, dtype=np.int32))

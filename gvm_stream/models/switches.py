@@ -3,6 +3,8 @@ device."""
 
 CHUNKED_LOGPROBS = "the chunked log-probs"
 FUSED_LOGITS = "the fused kernels of the lm_head"
+FUSED_ROUNDING = "the fused rounding of the weights"
+PACKED_ATTENTION = "flash attention in prefix trees"
 CPU_PRODUCTS = "the fast matrix products of the CPU"
 
 turned_off: set[str] = set()

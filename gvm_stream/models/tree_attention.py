@@ -1,5 +1,7 @@
 """Attention in a prefix tree, with the kernels of transformers and without a mask of the whole tree.
 
+This is the way of CPUs, and of what `packed_attention.py` does not take.
+
 sdpa and eager attention take a block of consecutive nodes at a time, whose keys are the block and the path that leads
 to it. The backward pass computes each block again, so it keeps only queries, keys and values. Flex attention takes the
 whole tree, and skips the blocks of keys that are on no path of a block of queries.
@@ -17,6 +19,7 @@ from torch import Tensor, nn
 from torch.autograd.function import once_differentiable
 from torch.nn.attention.flex_attention import BlockMask
 
+from gvm_stream.models.packed_attention import paths_of
 from gvm_stream.models.prefix_tree import Int64, PrefixTree
 
 Kernel = Callable[..., tuple[Tensor, Any]]
@@ -38,6 +41,7 @@ class TreeAttention:
     def __init__(self, tree: PrefixTree, device: torch.device | str) -> None:
         self._tree, self._device = tree, torch.device(device)
         self.positions, self._ends = self._tensor(tree.positions), self._tensor(tree.ends)
+        self.paths = paths_of(tree, self._device)
         self._blocks: dict[int | None, list[_Block]] = {}
         self._masks: dict[tuple[int | None, torch.dtype | None], Tensor | BlockMask] = {}
         """Masks of the whole tree, for all layers with the same sliding window."""

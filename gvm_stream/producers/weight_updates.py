@@ -5,6 +5,8 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
+from pathlib import Path
 
 import trio
 
@@ -16,6 +18,7 @@ from gvm_stream.producers.relay import Relay
 from gvm_stream.stream.metrics import Metrics
 from gvm_stream.stream.metrics.health import PATIENCE_S
 from gvm_stream.stream.protocol import messages as m
+from gvm_stream.stream.weights.gpu_handle import ENGINES, handle_in, is_replaced, wanting_files
 from gvm_stream.stream.weights.source import AnnouncedFile, WeightsSource
 
 log = logging.getLogger(__name__)
@@ -74,6 +77,10 @@ class WeightUpdates:
         self._taking_work = self._again = False
         self._gone_since = math.inf
         """Time since which the announced weights have been missing."""
+        self._file_request = ExitStack()
+        """Holds `wanting_files`."""
+        self._needs_files = False
+        """True once weights on the learner's GPU have failed."""
 
     def want(self, weights: m.WeightsInfo | None) -> None:
         # A run that is resumed with another `producer.weights` first announces the last file of the other kind.
@@ -90,6 +97,10 @@ class WeightUpdates:
 
     async def run(self) -> None:
         """Load new weights whenever there are some. Raise `ModelError` after `LOAD_ATTEMPTS` failures in a row."""
+        with self._file_request:
+            await self._follow()
+
+    async def _follow(self) -> None:
         failures, counted_at, first, reported = 0, -math.inf, True, ""
         while True:
             wanted = self.wanted
@@ -97,8 +108,13 @@ class WeightUpdates:
                 await self._wait_for_change()
                 continue
             self._again, self.loading_since = False, trio.current_time()
-            problem = await self._load(wanted)
+            problem = await self._load_or_ask_for_file(wanted)
             self.loading_since = -math.inf
+            if problem is None:
+                self._again = True
+                while self.wanted == wanted:
+                    await self._wait_for_change()
+                continue
             if not problem:
                 failures = 0
                 await self._adopt_version(wanted.version)
@@ -149,6 +165,28 @@ class WeightUpdates:
             if self._engine.activity != activity or (self._engine.testing and now - started < PATIENCE_S):
                 activity, active_at = self._engine.activity, now
         raise ModelError(f"the engine has not taken the weights of version {version} for {stream.progress_s:g} s")
+
+    async def _load_or_ask_for_file(self, info: m.WeightsInfo) -> str | None:
+        """Return what `_load` does, or None if the learner is about to publish other weights in the place of these."""
+        folder, handle = Path(info.path).parent, await trio.to_thread.run_sync(handle_in, Path(info.path))
+        if not handle:
+            problem = await self._load(info)
+            if not self._needs_files:
+                self._file_request.close()
+            return problem
+        is_tested, engine = self.version >= 0, self._config.producer.engine  # the self-test reads a file
+        if is_tested and engine in ENGINES and not self._needs_files:
+            if not (problem := await self._load(info)):
+                return ""
+            if self.version >= 0 and is_replaced(handle, folder):
+                return None
+            log.info("from now on, this engine takes its weights from files: %s", problem)
+        self._needs_files |= is_tested or engine not in ENGINES
+        try:
+            self._file_request.enter_context(wanting_files(folder))
+        except WeightsError as error:
+            return f"{NO_VERSION * (self.version < 0)}{error}"
+        return None
 
     async def _load(self, info: m.WeightsInfo) -> str:
         """Load these weights and return what went wrong, or an empty string."""

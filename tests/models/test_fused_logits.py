@@ -11,8 +11,6 @@ import torch
 
 pytest.importorskip("triton")
 
-from triton.runtime.interpreter import InterpretedFunction
-from triton.runtime.jit import JITFunction
 
 from gvm_stream.config.file import parse_config
 from gvm_stream.learner.distributed.ranks import Ranks
@@ -21,6 +19,7 @@ from gvm_stream.models import fused_logits, logprobs, switches
 from gvm_stream.models.logprobs import by_autograd, token_logprobs
 from gvm_stream.models.plain_logits import Scaling
 from tests.support.families import save_family
+from tests.support.interpreter import interpret_triton
 from tests.support.trees import assert_same, weight_change
 
 VOCABULARY = 2 * fused_logits.BLOCK.value + 5
@@ -35,9 +34,7 @@ def fused_on_a_cpu(monkeypatch):
 
 @pytest.fixture
 def interpreted(monkeypatch):
-    """What TRITON_INTERPRET does if it is set before Triton's import."""
-    monkeypatch.setattr(JITFunction, "__getitem__", lambda self, grid: InterpretedFunction(self.fn)[grid])
-    monkeypatch.setattr(JITFunction, "__call__", lambda self, *a, **k: InterpretedFunction(self.fn)(*a, **k))
+    interpret_triton(monkeypatch)
 
 
 @pytest.mark.usefixtures("interpreted")

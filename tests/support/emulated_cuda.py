@@ -23,7 +23,9 @@ from torch.overrides import TorchFunctionMode
 from torch.utils import checkpoint
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from gvm_stream.models import logprobs
+from gvm_stream.learner.precision import rounded_weights
+from gvm_stream.learner.publishing import gpu_buffer
+from gvm_stream.models import logprobs, packed_attention
 
 aten, CUDA = torch.ops.aten, torch.device("cuda", 0)
 READING = {aten._local_scalar_dense, aten.nonzero, aten.equal, aten.masked_select, aten._unique2, aten.bincount}
@@ -263,6 +265,9 @@ def emulated_cuda(precision="highest", **described):
             "is_current_stream_capturing": lambda: False,
         },
         logprobs: {"FUSED_DEVICES": ()},
+        rounded_weights: {"FUSED_DEVICES": ()},
+        packed_attention: {"DEVICES": ()},
+        gpu_buffer: {"DEVICES": ()},
         checkpoint: {
             "_infer_device_type": lambda *_: "cpu",
             "_allowed_determinism_checks_to_fns": {"default": lambda tensor: None},

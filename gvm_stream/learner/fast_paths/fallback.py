@@ -21,6 +21,7 @@ from gvm_stream.errors import ConfigError, ModelError
 from gvm_stream.learner.distributed.ranks import Ranks
 from gvm_stream.learner.fast_paths.head_probe import head_difference
 from gvm_stream.learner.fast_paths.probe import Probe
+from gvm_stream.learner.fast_paths.rounding_probe import rounding_difference
 from gvm_stream.learner.step.out_of_memory import OUT_OF_MEMORY
 from gvm_stream.methods import load_methods
 from gvm_stream.models import switches
@@ -40,8 +41,8 @@ PLAIN = {
 """Keys of fast paths, with the values that turn them off. Of two that fail only together, the later is turned off."""
 KERNEL = "the kernel of learner.attention"
 """A kernel that the user has named. The model's default is tried in its place, before eager attention."""
-SWITCHES = (switches.CHUNKED_LOGPROBS, switches.FUSED_LOGITS, switches.CPU_PRODUCTS)
-PATHS = (*SWITCHES, *list(PLAIN)[:1], KERNEL, *list(PLAIN)[1:])
+SWITCHES = (switches.CHUNKED_LOGPROBS, switches.FUSED_LOGITS, switches.FUSED_ROUNDING, switches.CPU_PRODUCTS)
+PATHS = (*SWITCHES, *list(PLAIN)[:1], KERNEL, *list(PLAIN)[1:-1], switches.PACKED_ATTENTION, *list(PLAIN)[-1:])
 
 
 class FastPathCheck(NamedTuple):
@@ -122,7 +123,7 @@ def _trial(
             tried = _without(config, {*before, *off})
             if tried.learner.recompute_above_tokens:  # or the probe's short passes would recompute nothing
                 tried = replace(tried, learner=replace(tried.learner, recompute_above_tokens=1))
-            problem = made.difference(tried) or head_difference(source, tried)
+            problem = made.difference(tried) or head_difference(source, tried) or rounding_difference(tried)
     except Exception as error:  # kernels and compilers have no common error class
         problem = f"{type(error).__name__}: {first_line(error)[:200]}"
     if problem and ranks.size > 1:
@@ -132,7 +133,7 @@ def _trial(
 
 def _without(config: Config, off: set[str]) -> Config:
     """Set the switches, and return the configuration without the paths `off`."""
-    switches.turned_off = off.intersection(SWITCHES)
+    switches.turned_off = off.intersection([*SWITCHES, switches.PACKED_ATTENTION])
     keys = {key.removeprefix("learner."): plain for key, plain in PLAIN.items() if key in off}
     if KERNEL in off and config.learner.attention != "eager":
         keys.setdefault("attention", "auto")

@@ -26,7 +26,7 @@ from gvm_stream.models.lm_head import head_of
 from gvm_stream.models.logprobs import token_logprobs
 from gvm_stream.models.packing import micro_batch
 from gvm_stream.models.precision import autocast, fast_products
-from gvm_stream.models.prefix_sharing import hook_attention
+from gvm_stream.models.prefix_sharing import has_packed_attention, hook_attention
 from gvm_stream.models.small_copy import probe_model
 from gvm_stream.models.tree_attention import BLOCK
 from gvm_stream.sample import Sample
@@ -51,7 +51,6 @@ class Probe:
     def __init__(self, source: str, config: Config) -> None:
         self._device, self._dtype = torch.device(config.learner.device), config.model.dtype
         self._low = has_16_bits(self._dtype)
-        self._low_weights = self._low and bool(config.learner.lora_rank or config.learner.ranks > 1)
         self._source, self._model = source, probe_model(source)
         self._batches = [self._samples(5, 12)]
         if not why_rows([self._model], load_methods(config, "all")):
@@ -83,7 +82,7 @@ class Probe:
 
     def _placed(self, model: PreTrainedModel, *, low: bool) -> PreTrainedModel:
         torch.nn.Module.to(model, self._device)
-        for parameter in model.parameters() if low and self._low_weights else ():
+        for parameter in model.parameters() if low else ():
             parameter.data = parameter.data.to(getattr(torch, self._dtype))
         return model
 
@@ -104,9 +103,10 @@ class Probe:
         set_kernels(model, config, gradient_checkpointing=learner.gradient_checkpointing)
         if trees := not why_rows([model], load_methods(config, "all")):
             hook_attention(model)
+        packed = trees and has_packed_attention(model, getattr(torch, self._dtype), self._device)
         try:
             for number, samples in enumerate(self._batches):
-                batch = micro_batch(samples, self._device, tree=trees and number > 0)
+                batch = micro_batch(samples, self._device, tree=packed or (trees and number > 0))
                 with fast_products(self._device, config.model.dtype, model):
                     with autocast(self._device, self._dtype):
                         hidden, weight, softcap = head_of(model, response_states(model, batch))

@@ -1,6 +1,7 @@
 """Publishes weights during training. They are copied at once; a thread then writes, checks and announces them.
 
-If their folder is in shared memory, the file is the only copy, and every rank writes its own part of it.
+If their folder is in shared memory, the file is the only copy, and every rank writes its own part of it. Engines on
+the GPU of an unsharded learner then get most versions from `gpu_buffer.py`, without a whole file.
 """
 
 from __future__ import annotations
@@ -26,8 +27,9 @@ from gvm_stream.errors import ModelError, WeightsError
 from gvm_stream.learner.distributed.ranks import Ranks
 from gvm_stream.learner.distributed.sharding import SharedFeed, weights_of
 from gvm_stream.learner.lora import adapter_file, adapter_weights, in_place_of
-from gvm_stream.learner.precision.as_published import as_published
+from gvm_stream.learner.precision.mirrored_shards import mirrored_shards
 from gvm_stream.learner.publishing.canary_text import canary_text
+from gvm_stream.learner.publishing.gpu_buffer import GpuBuffer, may_share_gpu
 from gvm_stream.models.adapters import as_merged, has_adapter, iter_weights, whole
 from gvm_stream.models.dtypes import has_16_bits, overflow_advice
 from gvm_stream.models.loading import compute_device, skeleton
@@ -78,6 +80,8 @@ class Publisher:
         seen = ranks.gather(file_system(folder) == "tmpfs" and stamp(folder))
         self._in_place = all(seen) and len(set(seen)) == 1
         """True if the folder is in shared memory that all ranks see."""
+        shares = self._in_place and not ranks.sharded and may_share_gpu(config, compute_device(model))
+        self._gpu = GpuBuffer(config, folder, compute_device(model), feed.wake) if shares else None
         self._newest = folder if folder.is_dir() else None
         """The last file that was announced. Until then it is the folder, if that exists."""
         self.failure = ""
@@ -85,7 +89,16 @@ class Publisher:
         self.warning = ""
         """Advice against the run's dtype, once its rounding has been found coarse."""
 
-    def publish(self, version: int, step: int, *, copy: bool = True, groups: Sequence[TrainGroup] = ()) -> None:
+    def publish(
+        self,
+        version: int,
+        step: int,
+        *,
+        copy: bool = True,
+        groups: Sequence[TrainGroup] = (),
+        rounded: dict[str, Tensor] | None = None,
+        needs_file: bool = True,
+    ) -> None:
         """Begin to publish the current weights, which were trained on `step` batches, last on `groups`.
 
         Wait for the previous version first. Every version that is reported with a step is therefore published, and
@@ -93,16 +106,21 @@ class Publisher:
         makes the sampling wait for each of them. Nothing is published while there is `trouble`.
 
         Without `copy`, the weights go to their file a piece at a time, before this returns. Raise ModelError if the
-        model overflows in float16.
+        model overflows in float16. `rounded` are the weights in the run's type, if the caller has them. Unless the
+        version `needs_file`, it may stay on the GPU.
         """
         self.wait()
         if self._ranks.share(self.trouble()):
             return
         model, dtype = self._model, self._config.model.dtype
-        weights = None if has_adapter(model) else weights_of(model, dtype)
+        weights = None if has_adapter(model) else rounded or weights_of(model, dtype)
         served = has_adapter(model) and self._config.stream.weights_address
         adapter = adapter_weights(model) if served or not self._merged else {}
         stream = partial(TensorStream.of, model, self._skeleton, getattr(torch, dtype), reproducible=bool(adapter))
+        if self._gpu and (handle := self._gpu.take(version, None if needs_file else stream(weights=weights))):
+            write = partial(publish, handle.as_file(), self._folder, version, "", canary=None, keep=KEEP)
+            self._announce(step, write, self._canary(version, weights, groups))
+            return
         if self._merged and not (copy or self._in_place):
             canary = self._canary(version, weights, groups)
             del weights
@@ -135,6 +153,10 @@ class Publisher:
         gone = self._ranks.first and self._newest and not os.path.exists(self._newest)
         return self.failure or (f"{self._newest} has been deleted" if gone else "")
 
+    def is_file_missing(self) -> bool:
+        """Return whether the newest weights are on the GPU alone, and a producer needs them in a file."""
+        return bool(self._gpu and self._gpu.is_file_missing())
+
     def release(self) -> None:
         """Free the copy of the weights, once it is written."""
         self.wait()
@@ -142,6 +164,8 @@ class Publisher:
 
     def close(self) -> None:
         self._thread.shutdown()
+        if self._gpu:
+            self._gpu.close()
 
     def _fill(self, version: int, stream: TensorStream) -> bool:
         """Return False on all ranks if one of them cannot write to the file."""
@@ -223,7 +247,7 @@ def canary_of(
     is computed beside the frozen weights. Its tokens begin with `text`. All ranks must take part."""
     tokens = _tokens(model, text)
     dtype = next(filter(has_16_bits, (dtype_name(one.dtype) for one in (weights or {}).values())), "float32")
-    with as_published(model, dtype) if isinstance(model, FSDPModule) else nullcontext():
+    with mirrored_shards(model, dtype) if isinstance(model, FSDPModule) else nullcontext():
         logprobs = canary_logprobs(partial(_forward, model, weights, merged), tokens.to(compute_device(model))).cpu()
     return Canary(tokens=tokens.numpy().astype("<i4").tobytes(), logprobs=logprobs.numpy().tobytes(), rounding=rounding)
 
@@ -255,7 +279,7 @@ def _tokens(model: PreTrainedModel, text: Sequence[int]) -> Tensor:
 
 def _forward(model: PreTrainedModel, weights: dict[str, Tensor] | None, merged: bool, **inputs: Any) -> object:  # noqa: ANN401
     """Compute as an engine does. A sharded model takes its own weights in the type of its mixed precision, which gives
-    the same result within `as_published`."""
+    the same result within `mirrored_shards`."""
     inputs |= layout_argument(model, inputs["input_ids"])
     with torch.compiler.set_stance("force_eager"):  # other weights would be compiled again
         if weights is not None and not isinstance(model, FSDPModule):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import reduce
 from typing import TypeVar
@@ -22,7 +22,7 @@ from gvm_stream.estimators.losses import MAX_LOG_RATIO, Responses, kl_terms
 from gvm_stream.learner.distributed.ranks import Ranks
 from gvm_stream.learner.loss import TrainingObjective
 from gvm_stream.learner.model import load_and_shard
-from gvm_stream.learner.precision.as_published import as_published, keep_as_published
+from gvm_stream.learner.precision.rounded_weights import RoundedWeights, round_for_good
 from gvm_stream.learner.step.batch_plan import BatchPlan
 from gvm_stream.learner.step.micro_batches import PassPlanner
 from gvm_stream.learner.step.prefix_tree_costs import TreeCosts, TreeRows, why_rows
@@ -40,14 +40,15 @@ from gvm_stream.models.forward import (
 )
 from gvm_stream.models.loading import compute_device
 from gvm_stream.models.packing import MicroBatch, computed_tokens, micro_batch, padding_share
-from gvm_stream.models.precision import autocast
-from gvm_stream.models.prefix_sharing import hook_attention
+from gvm_stream.models.precision import autocast, fast_products
+from gvm_stream.models.prefix_sharing import has_packed_attention, hook_attention
 from gvm_stream.sample import Sample, SampleKey, SampleKind
 from gvm_stream.stream.sizing.memory_needs import reduces_once
 
 T = TypeVar("T")
 MAX_SCORE_WEIGHT = 3.0
 """Largest importance weight in `add_score`, so that no single token decides a measurement."""
+WARM_UP_PROMPT, WARM_UP_RESPONSES = 11, (23, 29, 37, 41, 43, 47)
 
 
 @dataclass(frozen=True, eq=False)
@@ -96,16 +97,20 @@ class ForwardBackward:
         if config.learner.kl_coefficient:
             new_adapter = has_adapter(model) and not is_adapter(config.model.source)
             start = model if new_adapter else load_and_shard(config.model.source, config, ranks, frozen=True)
-            keep_as_published(start, config.model.dtype)
+            round_for_good(start, config.model.dtype)
             self.reference = start
             self._models.append(start)
         for method in methods.learner:
             method.setup(self)
-        trees = None
+        self.rounded = RoundedWeights(model, config.model.dtype)
+        """It must be in use for `prepare`, `accumulate` and `add_score`. That context belongs outside
+        `MemoryGuard.run`: leaving it may take a little memory, which a failed pass still holds."""
+        trees, self._always_trees = None, False
         if not why_rows(self._models, methods):
             for one in self._models:
                 hook_attention(one)
-            trees = TreeCosts.of(model, self._device.type)
+            self._always_trees = has_packed_attention(model, getattr(torch, config.model.dtype), self._device)
+            trees = TreeCosts.of(model, self._device.type, packed=self._always_trees)
         self.planner = PassPlanner.on(self._device.type, config.learner.micro_batch_tokens, ranks.size, trees)
         self.lowered_tokens = 0
         """Limit of a pass since memory ran out; 0 if it has not. Mini-batches are dealt without regard to it."""
@@ -119,11 +124,6 @@ class ForwardBackward:
 
     def gather(self, values: Mapping[SampleKey, T]) -> dict[SampleKey, T]:
         return {key: value for part in self._ranks.gather(values) for key, value in part.items()}
-
-    def as_published(self) -> AbstractContextManager[None]:
-        """Return the context for `prepare`, `accumulate` and `add_score`, in which they have the engines' weights. It
-        belongs outside `MemoryGuard.run`: leaving it takes a little memory, which a failed pass still holds."""
-        return as_published(self.model, self._config.model.dtype)
 
     def prepare(self, steps: Sequence[Sequence[Part]], on_progress: Callable[[], None]) -> list[PackedStep]:
         """Pack the steps of a batch, each given as its parts, before the first of them changes the model.
@@ -210,7 +210,7 @@ class ForwardBackward:
         if not sampled:
             return 0.0
         step = self.pack_rows(sampled)
-        with self.as_published():
+        with self.rounded.in_use():
             for batch in step.micro_batches:
                 with torch.no_grad(), self._autocast():
                     logprobs = response_logprobs(self.model, batch, self._config.sampling.temperature)
@@ -231,6 +231,17 @@ class ForwardBackward:
             torch.autograd.backward(weight * (ratios * logprobs)[batch.mask].sum())
             on_progress()
 
+    def warm_up(self) -> None:
+        """Make a forward and a backward pass that leave no gradient. The sizes of its tensors all differ, since the
+        compiler takes equal ones for the same."""
+        prompt = np.zeros(WARM_UP_PROMPT, np.int32)
+        rows = [Sample.of(prompt, np.full(length, number, np.int32)) for number, length in enumerate(WARM_UP_RESPONSES)]
+        with fast_products(self._device, self._config.model.dtype, self.model):
+            with self._autocast():
+                logprobs = response_logprobs(self.model, self._micro_batch(rows), self._config.sampling.temperature)
+            torch.autograd.backward(0 * logprobs.sum())
+        self.model.zero_grad()
+
     def _has_room_for_gradients(self) -> bool:
         on_gpu = self._device.type == "cuda"
         capacity = torch.cuda.get_device_properties(self._device).total_memory if on_gpu else 0
@@ -244,13 +255,14 @@ class ForwardBackward:
         planner = dataclasses.replace(self.planner, max_tokens=self.lowered_tokens or self.planner.max_tokens)
         own = [[batches[self._ranks.rank] for batches in planner.plan(part.rows)] for part in parts]
         shortest = min((row for part in parts for row in part.rows), key=lambda row: row.length)
-        idle = micro_batch([replace(shortest, index=-1, loss_weight=0.0)], self._device)
-        passes = [
-            [micro_batch(rows, self._device, tree=isinstance(rows, TreeRows)) if rows else idle for rows in part]
-            for part in own
-        ]
+        idle = self._micro_batch([replace(shortest, index=-1, loss_weight=0.0)])
+        passes = [[self._micro_batch(rows) if rows else idle for rows in part] for part in own]
         padding = padding_share([batch for part in passes for batch in part if batch is not idle])
         return PackedStep(parts, passes, idle, padding, self.lowered_tokens)
+
+    def _micro_batch(self, rows: list[Sample]) -> MicroBatch:
+        """With packed attention, even one row is a tree, so that the layers are compiled for one kind of pass."""
+        return micro_batch(rows, self._device, tree=self._always_trees or isinstance(rows, TreeRows))
 
     def _before_step(self, step: PackedStep, plan: BatchPlan) -> dict[SampleKey, Floats]:
         if not self._methods.learner:

@@ -46,10 +46,12 @@ class TreeCosts:
     """Number of keys that a token of a tree has beside its path."""
 
     @classmethod
-    def of(cls, model: PreTrainedModel, device: str) -> TreeCosts:
-        """Return the costs for a model and device. Those for a CPU are estimated from timings of sdpa. On a GPU, a mask
-        rules out flash attention."""
+    def of(cls, model: PreTrainedModel, device: str, *, packed: bool = False) -> TreeCosts:
+        """Return the costs for a model and device. Those for a CPU are estimated from timings of sdpa. Unless attention
+        is `packed`, a GPU needs a mask, which rules out flash attention."""
         keys = 3 * model.config.get_text_config().hidden_size
+        if packed:
+            return cls(keys, 1.0, 0)
         if kernel_of(model) == "flex_attention":
             return cls(keys, 1.2, FLEX_BLOCK)
         return cls(keys, 1.5, BLOCK["cpu"]) if device == "cpu" else cls(keys, 3.0, BLOCK["cuda"])

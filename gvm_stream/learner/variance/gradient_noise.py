@@ -42,8 +42,8 @@ direction, and less if it is in many."""
 BUCKETS = 1 << 14
 """Number of buckets of the sketch. The relative standard deviation of a squared norm is about sqrt(2 / BUCKETS) = 1 %,
 and 0 for models with fewer parameters than buckets."""
-CHUNK = 1 << 20
-"""Number of coordinates that are sketched at a time."""
+CHUNK, GPU_CHUNK = 1 << 20, 1 << 24
+"""Number of coordinates that are sketched at a time, on a CPU and on a GPU."""
 
 
 def random_parts(shadow: Sequence[bool], seed: int, wanted: int = 0) -> list[list[int]]:
@@ -77,7 +77,8 @@ class GradientSketch:
         self.device = self._parameters[0].device
         self._sharded = isinstance(self._parameters[0], DTensor)
         self._seed = seed
-        count = 2 * min(CHUNK, sum(parameter.numel() for parameter in self._parameters))
+        self._chunk = CHUNK if self.device.type == "cpu" else GPU_CHUNK
+        count = 2 * min(self._chunk, sum(parameter.numel() for parameter in self._parameters))
         self._signs = _signs(count, torch.Generator(self.device).manual_seed(seed)).float()
         """Random signs of the sketch. Each chunk reads them from a random offset, and has a random sign of its own."""
 
@@ -102,8 +103,8 @@ class GradientSketch:
         for parameter in self._parameters:
             own, gradient = local_part(parameter), parameter.grad
             flat = own.new_zeros(1).expand(own.numel()) if gradient is None else local_part(gradient).flatten()
-            for part in torch.split(flat, CHUNK) if len(flat) > CHUNK else [flat]:
-                if size + len(part) > CHUNK:
+            for part in torch.split(flat, self._chunk) if len(flat) > self._chunk else [flat]:
+                if size + len(part) > self._chunk:
                     yield torch.cat(joined) if len(joined) > 1 else joined[0]
                     joined, size = [], 0
                 joined.append(part)

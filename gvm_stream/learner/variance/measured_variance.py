@@ -99,7 +99,7 @@ class VarianceMeasurement:
             return None
         drawn, measured = time.monotonic(), (np.zeros((0, 2)), np.zeros((0, 0)))
         if chosen := [groups[index] for index in draw.drawn]:
-            with self._passes.as_published():
+            with self._passes.rounded.in_use():
                 measured = self._guard.run(lambda: self._variances(chosen, step, on_progress))
         found, ended = draw.estimate(*measured), time.monotonic()
         self._budget.spend(ended - started, ended - drawn, costs[draw.drawn].sum())

@@ -21,8 +21,7 @@ USABLE = 0.95
 MOMENT_BLOCK, MIN_8BIT_ROW = 256, 128
 """Number of 8-bit moments that share a scale in bitsandbytes, and the shortest row that is worth such a block."""
 REFERENCE_BYTES = 4
-"""Bytes per parameter of a frozen model: the reference model, which is kept if learner.kl_coefficient is above 0, and
-those of methods."""
+"""Bytes per parameter of a frozen model: those of methods, and the reference model of a sharded learner."""
 LOGITS_BYTES, CPU_LOGITS_BYTES = 1 << 30, 1 << 28
 """Size of the logits that the learner computes at a time (`models.logprobs.CHUNK`), or half with a frozen lm_head."""
 CONTEXT_BYTES = 1 << 30
@@ -216,20 +215,20 @@ def learner_memory(config: Config, shape: Shape, ranks: int = 1, *, reduce_once:
     layer = max(0, shape.parameters - outside - shape.quantizable * bool(packed)) / shape.layers
     trained = trained_parameters(config, shape)
     share = 0.0 if learner.offload_state else 1 / ranks
-    resting = share * _resting_bytes(config, shape) + _bases(config) * packed + _feature_bytes(config)
+    resting = share * _resting_bytes(config, shape, sharded=sharded) + _bases(config) * packed + _feature_bytes(config)
     if reduce_once is None:
         reduce_once = reduces_once(config, ranks, 0)
     state = resting + 4 * trained * (1 if sharded and reduce_once else share)
 
     tokens = max(learner.micro_batch_tokens, config.sampling.max_tokens + config.data.max_prompt_tokens)
-    cast = size == 2 and not sharded and not lora  # autocast makes copies of float32 weights, and states stay float32
-    states = 4 if cast else size
-    per_layer = layer_bytes(shape, low=size == 2) - (0 if states == 4 else 10 * shape.hidden)
+    copied = size == 2 and not sharded and not lora  # passes use a rounded copy of the float32 weights
+    state += copied * size * shape.parameters
+    per_layer = layer_bytes(shape, low=size == 2) - (0 if size == 4 else 10 * shape.hidden)
     converted = size == 2 and lora and not sharded  # inputs of the adapter go to float32 and back, each on its own
     per_layer += converted * 6 * shape.hidden
     of_scores, of_their_gradients = _attention_bytes(config, shape)
     per_layer += of_scores
-    inputs = 0 if learner.offload_activations else states * shape.hidden
+    inputs = 0 if learner.offload_activations else size * shape.hidden
     recomputed = _recomputed_layers(config, shape, tokens)
     kept = tokens * (inputs * recomputed + per_layer * (shape.layers - recomputed))
     if recomputed and not learner.gradient_checkpointing:  # a shorter pass may keep more
@@ -239,23 +238,22 @@ def learner_memory(config: Config, shape: Shape, ranks: int = 1, *, reduce_once:
         kept += encoding_bytes(config, shape, of_images, trained=True)
     if sharded:  # the embedding, the lm_head and a vision encoder stay gathered throughout a pass
         state += size * outside
-    elif cast and not learner.gradient_checkpointing:
-        state += 2 * layer * shape.layers
 
     chunk = (CPU_LOGITS_BYTES if learner.device == "cpu" else LOGITS_BYTES) // (1 + lora)
     logits = min(chunk, size * tokens * shape.vocabulary)
-    of_head = 0 if lora else (4 + size + 2 * cast) * head
-    at_head = LearnerMemory(state + of_head, kept + tokens * shape.hidden * (4 + 2 * states + 2 * size), logits)
-    of_layer = layer * (2 * size + (0 if lora else size + 8) if sharded else 2 * cast)
-    waiting = 0 if lora else size * head if sharded else 4 * head * shape.tied
-    gradients = 2 * size * shape.intermediate + (states + size) * shape.hidden
+    of_head = 0 if lora else (4 + size) * head
+    at_head = LearnerMemory(state + of_head, kept + tokens * shape.hidden * (4 + 4 * size), logits)
+    of_layer = layer * (2 * size + (0 if lora else size + 8) if sharded else 2 * copied)
+    waiting = 0 if lora else size * head * (sharded or shape.tied)
+    gradients = 2 * size * shape.intermediate + 2 * size * shape.hidden
     gradients = max(gradients, of_their_gradients)
     again = per_layer if recomputed == shape.layers else 0  # or it takes the room of a layer that was kept
     working = again + gradients + converted * (2 * shape.intermediate + 4 * shape.hidden)
     in_layer = LearnerMemory(state + of_layer + waiting + unpacked, kept + tokens * working, 0)
-    of_encoder = 2 * cast * encoder.parameters if encoder else 0
-    in_encoder = LearnerMemory(state + of_encoder, encoding_bytes(config, shape, config.data.max_prompt_tokens), 0)
-    in_float32 = size == 2 and not cast and measures_in_float32(config)  # the lm_head is copied for the KL of an update
+    in_encoder = LearnerMemory(state, encoding_bytes(config, shape, config.data.max_prompt_tokens), 0)
+    in_float32 = (
+        size == 2 and not copied and measures_in_float32(config)
+    )  # the lm_head is copied for the KL of an update
     measuring = LearnerMemory(state + 4 * head * in_float32, tokens * 4 * shape.hidden, logits)
     at_end = LearnerMemory(state + (4 + size) * outside * (sharded and not lora), 0, 0)
 
@@ -407,14 +405,15 @@ def reduces_once(config: Config, ranks: int, capacity: int) -> bool:
     return needs.total <= 0.9 * USABLE * capacity  # the estimate may be a tenth too low
 
 
-def _resting_bytes(config: Config, shape: Shape) -> int:
+def _resting_bytes(config: Config, shape: Shape, *, sharded: bool = True) -> int:
     """Return the bytes that all ranks together keep between two steps, except 4-bit weights: each has all of those."""
     learner = config.learner
     frozen = sum(shape_of(source, key).parameters for key, source in load_methods(config, "shared").models().items())
     if learner.lora_rank:
         base = _bases(config) * (weight_bytes(config, shape) - packed_bytes(config, shape))
     else:
-        base = REFERENCE_BYTES * shape.parameters * bool(learner.kl_coefficient)
+        size = REFERENCE_BYTES if sharded else DTYPE_BYTES[config.model.dtype]
+        base = size * shape.parameters * bool(learner.kl_coefficient)
         frozen += _frozen_encoder(config, shape)
     return state_bytes(config, shape) + base + REFERENCE_BYTES * frozen
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Mapping
+from contextlib import nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 from weakref import WeakKeyDictionary
@@ -19,6 +20,7 @@ from gvm_stream.models.files import max_positions
 from gvm_stream.models.loading import load_base, load_skeleton, skeleton
 from gvm_stream.models.prefix_sharing import keep_attention_fused
 from gvm_stream.stream.weights.checksums import open_weights
+from gvm_stream.stream.weights.gpu_handle import handle_in, tensors_on_gpu
 
 FLOATING = ("F64", "F32", "F16", "BF16")
 _published: WeakKeyDictionary[PreTrainedModel, Shapes] = WeakKeyDictionary()
@@ -70,17 +72,23 @@ def copy_weights(model: PreTrainedModel, path: Path) -> None:
         _published[model] = shapes_of(skeleton(model.config))
     expected = _published[model]
     check_weights_file(expected, path)
+    handle = handle_in(path)
+    with tensors_on_gpu(handle, path.parent, model.device) if handle else nullcontext(mapped(path)) as found:
+        if weights.keys() != expected.shapes.keys():
+            on_host = {name: tensor.cpu() for name, tensor in found.items()}
+            found = (
+                type(model)
+                .from_pretrained(None, config=model.config, state_dict=on_host, dtype=model.dtype, use_kernels=False)
+                .state_dict()
+            )
+        for name, weight in found.items():
+            weights[name].copy_(weight)
+
+
+def mapped(path: Path) -> dict[str, Tensor]:
+    """Return the tensors of a safetensors file, mapped into memory. The file may be deleted while they are in use."""
     with open_weights(path) as file:
-        if weights.keys() == expected.shapes.keys():
-            for name in file.keys():  # noqa: SIM118 (not a dict)
-                weights[name].copy_(file.get_tensor(name))
-            return
-        found = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118 (not a dict)
-    converted = type(model).from_pretrained(
-        None, config=model.config, state_dict=found, dtype=model.dtype, use_kernels=False
-    )
-    for name, weight in converted.state_dict().items():
-        weights[name].copy_(weight)
+        return {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118 (not a dict)
 
 
 def checkpoint_names(model: PreTrainedModel, weights: Mapping[str, Tensor]) -> dict[str, Tensor]:
@@ -118,6 +126,10 @@ def expected_shapes(path: str) -> Shapes:
 def check_weights_file(expected: Shapes, path: Path) -> None:
     """Raise `WeightsError` unless a safetensors file holds exactly the expected names (of tied weights, one name is
     enough) in the expected shapes."""
+    if handle := handle_in(path):  # its type is always one of the floating ones
+        found = {name: (FLOATING[0], shape) for name, shape in handle.shapes.items()}
+        check_tensors(expected, found, "the learner's GPU")
+        return
     with open_weights(path) as file:
         parts = {name: file.get_slice(name) for name in file.keys()}  # noqa: SIM118 (not a dict)
         found = {name: (part.get_dtype(), tuple(part.get_shape())) for name, part in parts.items()}

@@ -49,7 +49,7 @@ def publish(
             _delete(root, old)
         if isinstance(weights, Mapping):
             save_file(weights, partial, metadata={"format": "pt"})  # so that transformers can load it as a model
-        elif isinstance(weights, bytes):  # an adapter in place of the weights
+        elif isinstance(weights, bytes):  # an adapter or a handle in place of the weights
             partial.write_bytes(weights)
         elif weights:
             weights.write(partial)

@@ -2,7 +2,8 @@
 
 vLLM finds the backend by the entry point `vllm.general_plugins`, in every worker process and also in an external `vllm
 serve`. An update names a safetensors file. A worker that sees the file maps it into memory; any other worker first
-gets it from the learner's weight server, through the cache of its host.
+gets it from the learner's weight server, through the cache of its host. A file with a handle names weights on the
+learner's GPU (`gpu_handle.py`).
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from __future__ import annotations
 import atexit
 import logging
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import cache, partial
 from pathlib import Path
@@ -29,7 +30,8 @@ from vllm.model_executor.model_loader.reload import finalize_layerwise_reload, i
 from gvm_stream.config import StreamSection
 from gvm_stream.errors import WeightsError
 from gvm_stream.stream.protocol.messages import WeightsInfo
-from gvm_stream.stream.weights.checksums import open_weights
+from gvm_stream.stream.weights.causal_lm import mapped
+from gvm_stream.stream.weights.gpu_handle import GpuHandle, handle_in, tensors_on_gpu
 from gvm_stream.stream.weights.source import WeightsSource
 from gvm_stream.stream.weights.vllm_adapter import AdapterFolder
 
@@ -96,7 +98,7 @@ class GvmTransfer(WeightTransferEngine[NoInit, Update]):
         self._workers = vllm_config.parallel_config.world_size
         """Number of workers among which this copy of the model is divided."""
         self._in_force: dict[str, Tensor] = {}
-        """The loaded weights, memory-mapped; empty while the model has the weights of its checkpoint."""
+        """The loaded weights, memory-mapped; empty while the model has those of its checkpoint, or of a handle."""
         self._adapter = AdapterFolder()
 
     def init_transfer_engine(self, init_info: NoInit) -> None:
@@ -122,6 +124,9 @@ class GvmTransfer(WeightTransferEngine[NoInit, Update]):
         if update_info.adapter_folder:
             self._receive_adapter(update_info)
             return
+        if handle := handle_in(Path(update_info.path)):
+            self._receive_on_gpu(handle, Path(update_info.path).parent)
+            return
         where = f"the weights of version {update_info.version} in {update_info.path}"
         new: dict[str, Tensor] = {}
         problem = ""
@@ -146,6 +151,23 @@ class GvmTransfer(WeightTransferEngine[NoInit, Update]):
             self._refuse(problem)
             return
         self._in_force = new
+
+    def _receive_on_gpu(self, handle: GpuHandle, folder: Path) -> None:
+        with ExitStack() as stack:
+            weights, problem = {}, ""
+            try:
+                weights = stack.enter_context(tensors_on_gpu(handle, folder, self.device))
+            except WeightsError as error:
+                problem = str(error)
+            if problem := self._first_of_all_workers(problem):
+                self._refuse(problem)
+                return
+            self._in_force, model = {}, self.model_config
+            if self.device.type == "cpu" or model.is_moe or model.use_mla or model.quantization:
+                self._load(weights, weights)
+            else:  # vLLM computes with these weights as they are loaded, so no layer has to be set up again
+                with torch.no_grad():
+                    self.model.load_weights(weights.items())  # type: ignore[operator]
 
     def _receive_adapter(self, update: Update) -> None:
         problem = ""
@@ -227,12 +249,6 @@ def _source(keys: str, allow_plaintext: bool, root: str) -> WeightsSource:
     source = WeightsSource(StreamSection(keys=keys, allow_plaintext=allow_plaintext), "vllm-worker", root)
     atexit.register(source.close)
     return source
-
-
-def mapped(path: Path) -> dict[str, Tensor]:
-    """Return the tensors of a safetensors file, mapped into memory. The file may be deleted while they are in use."""
-    with open_weights(path) as file:
-        return {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118 (not a dict)
 
 
 def check_alike(old: dict[str, Tensor], new: dict[str, Tensor], where: str) -> None:

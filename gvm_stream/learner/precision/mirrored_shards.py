@@ -1,6 +1,6 @@
-"""Has the learner's passes in 16 bits compute with the weights that engines get, without a copy of them.
+"""Has the passes of a sharded model in 16 bits compute with the weights that engines get.
 
-Engines get the master weights rounded stochastically, whereas autocast and FSDP cast them to the nearest number. So
+Engines get the master weights rounded stochastically. FSDP casts them to the nearest number, and takes no copy. So
 each weight for which the two differ is mirrored about the middle between its two neighbours in 16 bits while passes
 run. That inverts the bits that a cast drops, which is undone exactly, and it takes one bit a weight to remember. Only a
 weight in the very middle, about one in 100,000 in bfloat16, may still be cast to the other neighbour. So may a
@@ -19,14 +19,11 @@ from transformers import PreTrainedModel
 
 from gvm_stream.models.adapters import has_adapter
 from gvm_stream.models.dtypes import has_16_bits
-from gvm_stream.models.stochastic_rounding import BLOCK, DROPPED_BITS, own_slice, rounded_slice
-
-GPU_BLOCK = 8 * BLOCK
-"""Number of weights at a time on a GPU, where launching a kernel costs more than a smaller block does."""
+from gvm_stream.models.stochastic_rounding import BLOCK, DROPPED_BITS, GPU_BLOCK, own_slice, rounded_slice
 
 
 @contextmanager
-def as_published(model: PreTrainedModel, dtype: str) -> Iterator[None]:
+def mirrored_shards(model: PreTrainedModel, dtype: str) -> Iterator[None]:
     """Return a context for passes in `dtype`, in which the weights must be neither changed nor saved."""
     with ExitStack() as stack:
         for block, marks in _marked(model, dtype):
@@ -35,8 +32,8 @@ def as_published(model: PreTrainedModel, dtype: str) -> Iterator[None]:
         yield
 
 
-def keep_as_published(frozen: PreTrainedModel, dtype: str) -> None:
-    """Do to a model that is never trained or saved what `as_published` does, for good."""
+def mirror_for_good(frozen: PreTrainedModel, dtype: str) -> None:
+    """Do to a model that is never trained or saved what `mirrored_shards` does, for good."""
     for block, marks in _marked(frozen, dtype):
         _mirror(block, marks, dtype)
 

@@ -1,0 +1,1 @@
+"""The race against TRL on one GPU, and the limits of that GPU."""

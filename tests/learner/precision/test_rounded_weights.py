@@ -1,0 +1,98 @@
+"""The learner's passes in 16 bits have the weights that engines get."""
+
+from contextlib import suppress
+
+import pytest
+import torch
+from msgspec.structs import replace
+
+from gvm_stream.config import LearnerSection
+from gvm_stream.learner.distributed.sharding import weights_of
+from gvm_stream.learner.precision import rounded_weights
+from gvm_stream.learner.precision.mirrored_shards import mirrored_shards
+from gvm_stream.learner.precision.rounded_weights import RoundedWeights
+from gvm_stream.learner.trainer import Trainer
+from gvm_stream.models.stochastic_rounding import DROPPED_BITS, rounded
+from tests.support.devices import DEVICES
+from tests.support.interpreter import interpret_triton
+from tests.support.training import first_gradient, good_and_bad, make_config, make_model, train
+
+
+@pytest.mark.parametrize("dtype", ["bfloat16", "float16"])
+def test_casts_of_shards_give_the_published_weights_and_the_masters_come_back_even_after_an_error(monkeypatch, dtype):
+    """A weight in the very middle between two numbers, or a subnormal one, may be cast to the other."""
+    low = getattr(torch, dtype)
+    half = 1 << DROPPED_BITS[low] - 1
+    monkeypatch.setattr("gvm_stream.learner.precision.mirrored_shards.BLOCK", 50)
+    model = make_model()
+    for name, odd in {"scalar": torch.tensor(0.3), "zeros": torch.zeros(5), "turned": torch.randn(7, 3, 9).mT}.items():
+        model.register_parameter(name, torch.nn.Parameter(odd))
+    masters, published = {name: one.clone() for name, one in weights_of(model).items()}, weights_of(model, dtype)
+    assert not torch.equal(published["turned"], masters["turned"].to(low))
+    with suppress(torch.OutOfMemoryError), mirrored_shards(model, dtype):
+        for name, one in model.named_parameters():
+            wrong = masters[name][one.to(low) != published[name]]
+            assert ((wrong.view(torch.int32) % (2 * half) == half) | (wrong.abs() < torch.finfo(low).tiny)).all()
+        raise torch.OutOfMemoryError
+    assert all(torch.equal(one, masters[name]) for name, one in model.named_parameters())
+
+
+def test_the_gradient_is_that_of_the_published_weights():
+    def gradient(values):
+        model = make_model()
+        groups = good_and_bad(model)
+        model.load_state_dict(values(model), strict=False)
+        train(trainer := Trainer(make_config(LearnerSection(lr=1e-6), dtype="bfloat16"), model), groups)
+        return first_gradient(trainer)
+
+    of_masters = gradient(lambda model: {name: one.clone() for name, one in weights_of(model).items()})
+    assert torch.equal(of_masters, gradient(lambda model: weights_of(model, "bfloat16")))
+
+
+@pytest.mark.filterwarnings("ignore::RuntimeWarning", "ignore::DeprecationWarning:triton")
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
+@pytest.mark.parametrize("device", DEVICES)
+def test_the_fused_kernel_rounds_like_plain_torch_bit_for_bit(monkeypatch, device, dtype):
+    if device == "cpu":
+        interpret_triton(monkeypatch)
+        monkeypatch.setattr(rounded_weights, "FUSED_DEVICES", ("cpu",))
+    torch.manual_seed(0)
+    masters = [torch.randn(shape).to(device) for shape in [(), (0, 3), (5,), (300, 70), (2, 3, 9001), (9000, 1)]]
+    masters[2][:3] = torch.tensor([torch.inf, -torch.inf, torch.nan])
+    copies = [torch.zeros_like(master, dtype=dtype) for master in masters]
+    fused = rounded_weights.rounding(masters, copies)
+    assert type(fused).__name__ == "FusedRounding"
+    fused()
+    torch.testing.assert_close(
+        copies, [rounded(one.cpu(), dtype).to(device) for one in masters], atol=0, rtol=0, equal_nan=True
+    )
+
+
+def test_modules_have_the_copy_only_during_passes_also_after_an_error():
+    model = make_model()
+    published, copy = weights_of(model, "bfloat16"), RoundedWeights(model, "bfloat16")
+    with suppress(torch.OutOfMemoryError), copy.in_use():
+        assert all(torch.equal(model.get_parameter(name), one) for name, one in published.items())
+        assert {one.dtype for one in model.state_dict().values()} == {torch.float32}
+        raise torch.OutOfMemoryError
+    assert all(model.get_parameter(name) is master for name, master in model.named_parameters())
+
+
+def test_weights_are_rounded_once_for_each_optimiser_step_and_published_as_they_are(monkeypatch):
+    model, calls = make_model(), []
+    monkeypatch.setattr(rounded_weights, "rounded", lambda *given: calls.append(0) or rounded(*given))
+    trainer = Trainer(make_config(LearnerSection(lr=1e-3, mini_batches=2, average=0.5), dtype="bfloat16"), model)
+    for _ in range(2):
+        train(trainer, good_and_bad(model, 0), good_and_bad(model, 1))
+        torch.testing.assert_close(trainer.rounded_weights(), weights_of(model, "bfloat16"), atol=0, rtol=0)
+    assert len(calls) == (1 + trainer.trained_steps) * len([*model.parameters()]) == 5 * len([*model.parameters()])
+    with trainer.averaged():
+        torch.testing.assert_close(trainer.rounded_weights(), weights_of(model, "bfloat16"), atol=0, rtol=0)
+    torch.testing.assert_close(trainer.rounded_weights(), weights_of(model, "bfloat16"), atol=0, rtol=0)
+
+
+def test_a_reference_with_the_same_float32_weights_has_no_divergence(tmp_path):
+    (model := make_model()).save_pretrained(tmp_path)
+    config = make_config(LearnerSection(kl_coefficient=0.1), dtype="bfloat16")
+    config = replace(config, model=replace(config.model, path=str(tmp_path)))
+    assert train(Trainer(config, model), good_and_bad(model)).stats.kl == 0
