@@ -26,12 +26,12 @@ async def test_an_update_is_awaited_as_long_as_the_engine_computes(active_s, tes
 async def test_a_late_producer_warns_of_missing_weights_only_if_they_are_the_newest(newest, autojump_clock, caplog):
     def local(info):
         if info.version < newest:
-            updates.want(SimpleNamespace(version=newest, canary=None))
+            updates.want(SimpleNamespace(version=newest, path="", canary=None))
         raise WeightsError(f"version {info.version} is gone")
 
     config = SimpleNamespace(stream=StreamSection(), sends_adapters=False)
     updates = WeightUpdates(config, None, SimpleNamespace(local=local), None, ready=None, loaded=None, quarantine=None)
-    updates.want(SimpleNamespace(version=0, canary=None))
+    updates.want(SimpleNamespace(version=0, path="", canary=None))
     with pytest.raises(ModelError):
         await updates.run()
     assert set(caplog.messages) == {f"no version is in force: version {newest} is gone"}
@@ -45,7 +45,7 @@ async def test_a_working_engine_waits_for_the_learner_to_replace_deleted_weights
     config = SimpleNamespace(stream=StreamSection(), sends_adapters=False)
     updates = WeightUpdates(config, None, SimpleNamespace(local=local), None, ready=None, loaded=None, quarantine=None)
     updates.version = version
-    updates.want(SimpleNamespace(version=4, canary=None))
+    updates.want(SimpleNamespace(version=4, path="", canary=None))
     with pytest.raises(ModelError):
         await updates.run()
     assert (trio.current_time() > config.stream.progress_s) == patient

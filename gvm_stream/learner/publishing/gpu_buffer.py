@@ -6,7 +6,7 @@ import fcntl
 import logging
 import os
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -107,15 +107,7 @@ class GpuBuffer:
 
     def _copy(self, version: int, stream: TensorStream, memory: Tensor, handle: bytes) -> GpuHandle:
         dtype = self._config.model.dtype
-        rest, shapes, waiting, count = memory.view(getattr(torch, dtype)), {}, list[Tensor](), 0
-        for name, tensor in stream.tensors:
-            shapes[name] = tuple(tensor.shape)
-            waiting.append(tensor.flatten())
-            count += tensor.numel()
-            if count >= min(JOINED, len(rest)):
-                torch.cat(waiting, out=rest[:count])
-                rest, waiting, count = rest[count:], [], 0
-        assert not len(rest), shapes.keys() ^ stream.shapes.keys()
+        shapes = copy_into(memory.view(getattr(torch, dtype)), stream.tensors)
         _wait_for(self._device)
         return GpuHandle(
             version=version, gpu=cuda_ipc.identity(self._device), handle=handle, dtype=dtype, shapes=shapes
@@ -125,6 +117,20 @@ class GpuBuffer:
         while not self._closed.wait(WATCH_S):
             if self.is_file_missing():
                 wake()
+
+
+def copy_into(memory: Tensor, tensors: Iterable[tuple[str, Tensor]]) -> dict[str, tuple[int, ...]]:
+    """Fill `memory` with the tensors, one after the other, and return their shapes."""
+    shapes, waiting, count = {}, list[Tensor](), 0
+    for name, tensor in tensors:
+        shapes[name] = tuple(tensor.shape)
+        waiting.append(tensor.flatten())
+        count += tensor.numel()
+        if count >= min(JOINED, len(memory)):
+            torch.cat(waiting, out=memory[:count])
+            memory, waiting, count = memory[count:], [], 0
+    assert not len(memory), "the tensors fill the memory"
+    return shapes
 
 
 def _room(device: torch.device, planned: float) -> float:

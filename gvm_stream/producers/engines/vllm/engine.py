@@ -88,6 +88,8 @@ class Sampled:
     """The request object in vLLM's scheduler."""
     put_back: int = 0
     """Number of times that a weight update, and not a lack of memory, has preempted the request."""
+    alternatives: int = 0
+    """`wanted_logprobs`, which is 0 unless sampling is truncated."""
     kept: list[Int32] = field(default_factory=list)
 
     @property
@@ -137,6 +139,10 @@ class VllmEngine(QueuedEngine):
         """Request id -> key in vLLM, for the running requests."""
         self._scores: dict[str, Float32] = {}
         self._started = 0
+        self._truncates = False
+        """Whether any request has had truncated sampling."""
+        self._computed = 0
+        """Number of computed tokens in the running requests, after the last step without output."""
         self._preempted = 0
         """Number of preemptions of requests that have ended."""
         self._salt = secrets.token_hex(8)
@@ -264,6 +270,8 @@ class VllmEngine(QueuedEngine):
         except (DataError, ModelError) as error:
             self._ended.append(without_tokens(request, "error", f"request {request.id}: {error}"))
             return
+        sampled.alternatives = wanted_logprobs(request, self._vocabulary)
+        self._truncates |= bool(sampled.alternatives)
         self._running[sampled.key] = sampled
         self._keys[request.id] = sampled.key
         params = SamplingParams(
@@ -274,7 +282,7 @@ class VllmEngine(QueuedEngine):
             max_tokens=request.max_tokens,
             stop_token_ids=[*self._end_tokens, *request.stop_token_ids],
             ignore_eos=True,  # `stop_token_ids` has all end tokens
-            logprobs=wanted_logprobs(request, self._vocabulary),
+            logprobs=sampled.alternatives,
             detokenize=False,
             output_kind=RequestOutputKind.FINAL_ONLY,
         )
@@ -301,10 +309,10 @@ class VllmEngine(QueuedEngine):
 
     def _advance(self) -> None:
         """Run one scheduling step of vLLM."""
-        before = self._computed_tokens()
         outputs = self._core.get_output().outputs
-        self.activity += self._computed_tokens() > before
-        self._take_kept(outputs)
+        self.activity += bool(outputs) or self._has_prefilled()
+        if self._truncates:
+            self._take_kept(outputs)
         for output in outputs:
             sampled = self._running.get(output.request_id)
             if sampled is None:  # a request of `score`
@@ -318,15 +326,16 @@ class VllmEngine(QueuedEngine):
             if output.finish_reason is not None:
                 self._finish(sampled, output.finish_reason)
 
-    def _computed_tokens(self) -> int:
-        return sum(request.num_computed_tokens for request in self._scheduler.running)
+    def _has_prefilled(self) -> bool:
+        before, self._computed = self._computed, sum(request.num_computed_tokens for request in self._scheduler.running)
+        return self._computed != before
 
     def _take_kept(self, outputs: Sequence[EngineCoreOutput]) -> None:
         """Record the kept tokens and the log-probs of truncated sampling, for all requests of a step at once."""
         owners, ids, logprobs = [], [], []
         for output in outputs:
             sampled, new = self._running.get(output.request_id), output.new_logprobs
-            if sampled and new and (wanted := wanted_logprobs(sampled.request, self._vocabulary)):
+            if sampled and new and (wanted := sampled.alternatives):
                 for row in range(len(output.new_token_ids)):
                     owners.append(sampled)
                     ids.append(new.logprob_token_ids[row, : 1 + wanted])
@@ -340,7 +349,7 @@ class VllmEngine(QueuedEngine):
         if not sampled.versions or sampled.versions[-1][0] != self.version:
             sampled.versions.append((self.version, len(sampled.tokens)))
         sampled.tokens += output.new_token_ids
-        if not wanted_logprobs(sampled.request, self._vocabulary):
+        if not sampled.alternatives:
             sampled.logprobs += output.new_logprobs.logprobs[:, 0].tolist()
         self.generated_tokens += len(output.new_token_ids)
 
