@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from os import PathLike
 from pathlib import Path
@@ -32,7 +32,7 @@ from gvm_stream.config.file import load_config
 from gvm_stream.config.wording import PYTHON_CALL
 from gvm_stream.dependencies.unmatched import hidden_meanwhile
 from gvm_stream.errors import ConfigError, DataError, GvmStreamError
-from gvm_stream.forks.run_imports import server_for
+from gvm_stream.forks.run_imports import server_for, vllm_server_for
 from gvm_stream.runner.display.progress import ExtraOutput
 from gvm_stream.runner.gpus.placement import openmp_for
 from gvm_stream.runner.named_checkpoint import require_continuation
@@ -242,8 +242,8 @@ def train(
             inputs.take(staging)
         given.keys = in_folder(given.keys, folder)
         extra = extra if show_completions else ExtraOutput(show_prints, given.show_completions)
-        with script_check(given.keys) as check, _fork_server(given.keys):
-            interrupted = _run(given, call, match, inputs, replace(extra, check=check))
+        with script_check(given.keys) as check, _fork_servers(given.keys) as vllm_server:
+            interrupted = _run(given, call, match, inputs, replace(extra, check=check), vllm_server)
         if interrupted:
             raise KeyboardInterrupt(f"the run in {folder} is stopped; the same call with resume=True continues it")
         result = _result(folder)
@@ -255,7 +255,9 @@ def train(
     return result
 
 
-def _run(given: Translated, call: CallRecord, match: Match | None, inputs: InputFiles, extra: ExtraOutput) -> bool:
+def _run(
+    given: Translated, call: CallRecord, match: Match | None, inputs: InputFiles, extra: ExtraOutput, vllm_server: str
+) -> bool:
     """Run to the end, and return True if the run was interrupted. The `inputs` stay only if it has started."""
     folder, kept = inputs.folder.parent, False
     try:
@@ -291,6 +293,7 @@ def _run(given: Translated, call: CallRecord, match: Match | None, inputs: Input
                 wording=PYTHON_CALL,
                 origins=origins,
                 notes=[*given.notes, *notes],
+                vllm_server=vllm_server,
             )
         )
     except DataError:
@@ -301,9 +304,13 @@ def _run(given: Translated, call: CallRecord, match: Match | None, inputs: Input
             inputs.undo()
 
 
-def _fork_server(keys: Mapping[str, object]) -> AbstractContextManager[str]:
+@contextmanager
+def _fork_servers(keys: Mapping[str, object]) -> Iterator[str]:
+    """Have the servers of a call while the block runs, and give the one for producers with vLLM."""
     environment = {key.partition(".")[2]: value for key, value in keys.items() if key.startswith("environment.")}
-    return server_for(openmp_for(_given_threads(keys)), environment, images=True)
+    variables = openmp_for(_given_threads(keys))
+    with server_for(variables, environment, images=True), vllm_server_for(variables, keys) as vllm_server:
+        yield vllm_server
 
 
 def _given_threads(keys: Mapping[str, object]) -> int:

@@ -41,14 +41,21 @@ def fork_server(variables: Mapping[str, str] | None = None, modules: Sequence[st
     variables = variables or {}
     folder, present = _started.get() or (os.environ.get(VARIABLE, ""), {})
     with ExitStack() as stack:
-        if reason := _why_not_allowed():
-            folder = off(reason)
-        elif not folder or present != variables:
-            try:
-                folder = stack.enter_context(_running(variables, modules))
-            except OSError as error:  # such as a temporary folder whose path is too long for a socket
-                folder = off(f"the fork server could not be started in the temporary folder (TMPDIR): {error}")
+        if not folder or present != variables or _why_not_allowed():
+            folder = stack.enter_context(separate_server(variables, modules))
         stack.callback(_started.reset, _started.set((folder, variables)))
+        yield folder
+
+
+@contextmanager
+def separate_server(variables: Mapping[str, str], modules: Sequence[str]) -> Iterator[str]:
+    """Do as `fork_server`, with a new server that no other block uses."""
+    with ExitStack() as stack:
+        try:
+            reason = _why_not_allowed()
+            folder = off(reason) if reason else stack.enter_context(_running(variables, modules))
+        except OSError as error:  # such as a temporary folder whose path is too long for a socket
+            folder = off(f"the fork server could not be started in the temporary folder (TMPDIR): {error}")
         yield folder
 
 

@@ -242,7 +242,7 @@ def difference_from(canary: Canary | None, engine: Engine) -> float | None:
 async def run_engine(
     make_engine: Callable[[], Engine], events: trio.MemorySendChannel[Event], test: Test | None = None
 ) -> AsyncIterator[EngineThread]:
-    """Create an engine in its own thread, and end it with the block unless it hangs.
+    """Create an engine in its own thread, and end it with the block unless it hangs or is still starting.
 
     `test` is called once, with the first weights; if it raises, the engine counts as dead. `events` must be unbounded:
     the number of events is bounded by the requests submitted. Errors of `make_engine` are raised here.
@@ -261,7 +261,7 @@ async def run_engine(
                 abandon_on_cancel=True,
                 limiter=trio.CapacityLimiter(1),
             )
-        if timeout.cancelled_caught:
+        if timeout.cancelled_caught and ready.is_set():
             log.error("the engine has not ended for %g s; it is left behind", CLOSE_S)
 
     async with trio.open_nursery() as nursery:
@@ -271,4 +271,4 @@ async def run_engine(
             yield thread
         finally:
             thread.close()
-            timeout.deadline = trio.current_time() + CLOSE_S
+            timeout.deadline = trio.current_time() + (CLOSE_S if ready.is_set() else 0.0)

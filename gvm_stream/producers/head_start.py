@@ -21,6 +21,14 @@ if TYPE_CHECKING:
     from gvm_stream.producers.self_test import EarlySamples
 
 
+def must_wait(config: Config) -> bool:
+    """Return whether the engine cannot start before the producer has joined the run and started its verifiers: it needs
+    the learner's dtype, its servers may be those of another run, or reward models must first take their GPU memory."""
+    models = config.verifier.reward_model
+    beside_models = bool(models.paths) and models.device != "cpu"
+    return "model.dtype" in config.by_host or config.producer.engine == "vllm-server" or beside_models
+
+
 class HeadStart:
     """Loads the transformers engine and draws the samples of the self-test before there are weights. Other engines
     belong to the thread that has made them, and may begin with any weights."""

@@ -7,7 +7,7 @@ import math
 import os
 import socket
 import zlib
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import ExitStack, asynccontextmanager
 from functools import partial
 from typing import Any
@@ -29,7 +29,7 @@ from gvm_stream.producers.engines.base import Engine, own_engine
 from gvm_stream.producers.engines.stopping import with_stop_strings
 from gvm_stream.producers.extra_requests import run_extra_requests
 from gvm_stream.producers.first_weights import first_weights, with_learners_dtype
-from gvm_stream.producers.head_start import HeadStart
+from gvm_stream.producers.head_start import HeadStart, must_wait
 from gvm_stream.producers.quantized_base import holding_base, quantized_base
 from gvm_stream.producers.relay import Relay
 from gvm_stream.producers.session import Session
@@ -92,9 +92,10 @@ async def _take_part(
     to_session, events = trio.open_memory_channel[Event](math.inf)
     shared_config = shared_config_of(config)  # before there are tasks that it could hold up
     head_start = HeadStart()
+    admit, admitted = trio.open_memory_channel[Config](1)
     async with (
         health.turning(),
-        meanwhile(partial(_prepare_early, config, name, head_start)) as prepared,
+        meanwhile(_early_engine(config, name, head_start, to_session, admitted.receive)) as started,
         open_link(
             config.stream,
             role="producer",
@@ -110,8 +111,7 @@ async def _take_part(
         health.waiting_for = "its engine"
         verifier = VerifierSection(outage_s=config.verifier.outage_s) if config.environment.id else config.verifier
         prints = f"{config.run.dir}/logs/rewards-{name.replace('/', '-')}.log"
-        async with VerifierPool(verifier, prints) as pool:  # it starts while the engine is prepared
-            make, decode = await prepared()
+        async with VerifierPool(verifier, prints) as pool:  # it starts while the engine does
             if "model.dtype" in config.by_host:
                 health.waiting_for = "weights"
                 if not await first_weights(link, leave):
@@ -121,17 +121,13 @@ async def _take_part(
                     return 0 if link.stop else INTERRUPTED
                 config, health.waiting_for = with_learners_dtype(config, link.welcome.weights), "its engine"
                 log.info("the learner computes in %s", config.model.dtype)
-                make, decode = await trio.to_thread.run_sync(_prepare, config, name)
+            await admit.send(config)
+            engine, decode = await started()
             if config.producer.device != "cpu":
                 from gvm_stream.stream.metrics.gpu import watch_gpu  # imports torch, so only where it is needed
 
                 watch_gpu(metrics, config.producer.device)
-            make, decode = with_stop_strings(config, make, decode)
-            test = partial(head_start.self_test, config) if config.producer.self_test else None
-            async with (
-                weights_source(config, name, partial(_count_fetched, metrics)) as weights,
-                run_engine(make, to_session, test) as engine,
-            ):
+            async with weights_source(config, name, partial(_count_fetched, metrics)) as weights:
                 health.waiting_for = "weights"
                 async with relayed(config, engine, events, pool, decode) as (relay, relayed_events):
                     session = Session(config, link, relay, relayed_events, pool, weights, decode, metrics, health)
@@ -141,6 +137,27 @@ async def _take_part(
                         stop_fetching()  # or else the engine may not close
         nursery.cancel_scope.cancel()
     return 0 if link.stop else INTERRUPTED
+
+
+@asynccontextmanager
+async def _early_engine(
+    config: Config,
+    name: str,
+    head_start: HeadStart,
+    events: trio.MemorySendChannel[Event],
+    admitted: Callable[[], Awaitable[Config]],
+) -> AsyncIterator[tuple[EngineThread, Callable[[Sequence[int]], str]]]:
+    """Start the engine as early as it can be, and give it with its decoder. `admitted` returns the final configuration,
+    once the producer has joined the run and its verifiers have started."""
+    make, decode = await trio.to_thread.run_sync(_prepare_early, config, name, head_start, abandon_on_cancel=True)
+    if must_wait(config):
+        given, config = config, await admitted()
+        if config.model.dtype != given.model.dtype:
+            make, decode = await trio.to_thread.run_sync(_prepare, config, name)
+    make, decode = with_stop_strings(config, make, decode)
+    test = partial(head_start.self_test, config) if config.producer.self_test else None
+    async with run_engine(make, events, test) as engine:
+        yield engine, decode
 
 
 @asynccontextmanager

@@ -160,8 +160,10 @@ def supervise(
     wording: Wording = COMMAND_LINE,
     origins: Origins | None = None,
     notes: Sequence[str] = (),
+    vllm_server: str = "",
 ) -> int:
-    """Do the work of `run`, after `check_run`. The `notes` of a call are appended to its log."""
+    """Do the work of `run`, after `check_run`. The `notes` of a call are appended to its log. Producers with
+    vLLM are forks of `vllm_server`."""
     changes, placements = start
     folder = resume or free_folder(Path(config.run.dir))
     existed = folder.exists()
@@ -186,7 +188,13 @@ def supervise(
         for line in described(placements):
             progress.note(line)
         supervisor = Supervisor(
-            config, settings, placements, resume=resume is not None, progress=progress, server=server
+            config,
+            settings,
+            placements,
+            resume=resume is not None,
+            progress=progress,
+            server=server,
+            vllm_server=vllm_server,
         )
         trio.run(supervisor.run, embedded)
     delete_published(config)

@@ -23,6 +23,7 @@ from gvm_stream.common.forks.request import NOT_WITH_VLLM, OFF, VARIABLE, off
 from gvm_stream.common.processes.event_loop import leaf_error, set_on_signal
 from gvm_stream.config import Config
 from gvm_stream.errors import INTERRUPTED, ConfigError, GvmStreamError, plain
+from gvm_stream.producers.engines.vllm.environment import needs_torchvision
 from gvm_stream.runner.child import Child
 from gvm_stream.runner.display.progress import Progress
 from gvm_stream.runner.gpus.placement import (
@@ -54,9 +55,10 @@ class Supervisor:
         resume: bool,
         progress: Progress,
         server: str = OFF,
+        vllm_server: str = "",
     ) -> None:
         """`settings` is the file from which the processes read `config`. `placements` says which GPUs they get, by
-        name. `server` is the folder of the fork server."""
+        name. `server` is the folder of the fork server, and `vllm_server` that of one which has imported vLLM."""
         self._config, self._folder, self._progress = config, Path(config.run.dir), progress
         self._placements, self._gpus = placements, visible_gpus() if placements else []
         self._notices = NoticeFile(self._folder / "logs" / "notices.jsonl")
@@ -68,7 +70,8 @@ class Supervisor:
             "learner", ["learner", *given, "--supervised", "--run.restarts=0", *resumed], server
         )
         if config.producer.engine == "vllm":
-            server = off(NOT_WITH_VLLM)
+            fits = vllm_server and not needs_torchvision(config.model.source)
+            server = vllm_server if fits else off(NOT_WITH_VLLM)
         self._producers = [
             self._child(f"producer-{i}", ["producer", *given, "--name", f"producer-{i}"], server)
             for i in range(config.run.producers)

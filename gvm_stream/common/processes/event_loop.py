@@ -1,11 +1,11 @@
-"""The trio event loop of a process: unwrapping of exception groups, background threads, and signals."""
+"""The trio event loop of a process: unwrapping of exception groups, background tasks, and signals."""
 
 from __future__ import annotations
 
 import os
 import signal
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import TypeVar
 
 import trio
@@ -41,16 +41,18 @@ def leaf_error(group: BaseExceptionGroup[BaseException]) -> GvmStreamError | Non
 
 
 @asynccontextmanager
-async def meanwhile(function: Callable[[], T]) -> AsyncIterator[Callable[[], Awaitable[T]]]:
-    """Call `function` in a thread while the block runs, and give an async function that waits for its result. At the
-    end of the block, a call that still runs is left behind."""
+async def meanwhile(manager: AbstractAsyncContextManager[T]) -> AsyncIterator[Callable[[], Awaitable[T]]]:
+    """Enter `manager` in another task while the block runs, and give an async function that waits for its value. At the
+    end of the block, that task is cancelled."""
     sender, receiver = trio.open_memory_channel[T](1)
 
-    async def call() -> None:
-        await sender.send(await trio.to_thread.run_sync(function, abandon_on_cancel=True))
+    async def hold() -> None:
+        async with manager as value:
+            await sender.send(value)
+            await trio.sleep_forever()
 
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(call)
+        nursery.start_soon(hold)
         yield receiver.receive
         nursery.cancel_scope.cancel()
 

@@ -18,6 +18,7 @@ from gvm_stream.common.forks import preload
 from gvm_stream.common.forks.client import ForkedProcess, fork_module, start_module, wait_for_imports
 from gvm_stream.common.forks.request import OFF, VARIABLE, CannotFork, why_off
 from gvm_stream.common.processes.logs import NOT_FORKED
+from gvm_stream.forks import run_imports
 from gvm_stream.forks.owner import fork_server
 from tests.support.stream_processes import TIMEOUT_S, gone_within
 
@@ -215,3 +216,21 @@ def test_a_fork_gets_the_callers_limit_of_open_files(server, tmp_path):
         assert output(server, tmp_path, "print(os.sysconf('SC_OPEN_MAX'))") == "999\n"
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, before)
+
+
+@pytest.mark.parametrize(
+    ("gpus", "keys", "started"),
+    [
+        (1, {}, True),
+        (0, {}, False),
+        (2, {}, False),
+        (1, {"producer.engine": "transformers"}, False),
+        (1, {"producer.device": "cpu"}, False),
+    ],
+)
+def test_vllm_is_imported_early_only_where_it_is_likely_to_get_the_one_gpu(monkeypatch, gpus, keys, started):
+    monkeypatch.setattr(run_imports, "visible_gpus", lambda: [object()] * gpus)
+    monkeypatch.setattr(run_imports, "vllm_release", lambda: "0.32")
+    monkeypatch.setattr(run_imports, "separate_server", lambda *_: nullcontext("folder"))
+    with run_imports.vllm_server_for({}, keys) as folder:
+        assert bool(folder) == started

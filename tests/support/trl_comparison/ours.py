@@ -74,7 +74,7 @@ def configured(call: dict[str, Any]) -> Config:
         raise Started(config)
 
     try:
-        with mock.patch.multiple(sys.modules[train.__module__], supervise=stop, _fork_server=lambda *_: nullcontext()):
+        with mock.patch.multiple(sys.modules[train.__module__], supervise=stop, _fork_servers=lambda *_: nullcontext()):
             train(**call)
     except Started as started:
         return started.args[0]
