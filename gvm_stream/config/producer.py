@@ -42,7 +42,7 @@ class ProducerSection(Section, frozen=True, dict=True, kw_only=True, forbid_unkn
     float32, at least 0.001; twice with float32 if the learner runs on a GPU, at least 0.02."""
     self_test: bool = True
     """Before taking work, compare the engine's log-probs at three temperatures with the learner's forward pass, and
-    refuse to run if they differ. It takes one pass over 250 tokens on the CPU."""
+    refuse to run if they differ. It takes one pass over 250 tokens on the CPU, with up to 32 cores."""
 
     @property
     def may_use_gpu(self) -> bool:

@@ -72,6 +72,16 @@ def fast_products(
     return _onednn() if wide and onednn_is_exact() else nullcontext()
 
 
+def fast_long_products(dtype: str, model: PreTrainedModel) -> AbstractContextManager[object]:
+    """Return `fast_products` for a pass over hundreds of tokens on a CPU. Where oneDNN only emulates bfloat16 with
+    AVX-512, that takes four times as long as converting the weights."""
+    found: dict[str, object] = getattr(torch.cpu, "get_capabilities", dict)()
+    emulated = dtype == "bfloat16" and found.get("avx512_f") and not (found.get("avx512_bf16") or found.get("amx_bf16"))
+    if emulated and switches.CPU_PRODUCTS not in switches.turned_off:
+        return _Float32Products()
+    return fast_products(model.device, dtype, model)
+
+
 def fast_attention(query: Tensor) -> AbstractContextManager[object]:
     """Return a context for sdpa with queries [B, heads, L, size]. For short ones, its fused kernel makes so many small
     products that it takes three times as long as plain ones, if they go to oneDNN."""

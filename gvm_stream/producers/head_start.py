@@ -6,6 +6,8 @@ training. The transformers engine samples the self-test's tokens early, and agai
 
 from __future__ import annotations
 
+import logging
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -19,6 +21,8 @@ from gvm_stream.stream.protocol.image_client import run_images
 if TYPE_CHECKING:
     from gvm_stream.models.vision.processor import PromptImages
     from gvm_stream.producers.self_test import EarlySamples
+
+log = logging.getLogger(__name__)
 
 
 def must_wait(config: Config) -> bool:
@@ -57,6 +61,7 @@ class HeadStart:
         from gvm_stream.producers.random_adapter import with_random_adapter
         from gvm_stream.producers.self_test import self_test, suspect_of
 
+        began = time.monotonic()
         with quantized_base(config) as source, with_random_adapter(config, engine, weights) as loaded:
             self_test(
                 engine,
@@ -69,3 +74,4 @@ class HeadStart:
                 early=self._early,
                 quantization=config.model.quantized,
             )
+        log.info("the engine has passed its self-test in %.1f s", time.monotonic() - began)

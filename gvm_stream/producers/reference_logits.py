@@ -18,16 +18,18 @@ from torch.nn.utils.rnn import pad_sequence
 from transformers.utils.logging import disable_progress_bar
 
 from gvm_stream.common.processes.program import module_command
-from gvm_stream.common.processes.system import cpu_count
+from gvm_stream.common.processes.system import usable_cpus
 from gvm_stream.errors import ModelError
 from gvm_stream.models.loading import load_base, load_skeleton
-from gvm_stream.models.precision import dithered, fast_products
+from gvm_stream.models.precision import dithered, fast_long_products
 from gvm_stream.models.vision.hooks import hook_images, layout_argument
 from gvm_stream.models.vision.processor import PromptImages
 from gvm_stream.stream.weights.adapter_file import AdapterLoader, is_adapter_file
 
-BYTES_PER_THREAD = 1 << 30
-"""Bytes of weights per thread of the forward pass, up to the number of CPUs."""
+BYTES_PER_THREAD = 64 << 20
+"""Bytes of weights or logits that are worth a thread."""
+MAX_THREADS = 32
+"""Largest number of threads. The producers of a host test their engines at the same time."""
 DITHERED = 3
 """Stride of the rows that are computed twice, to measure rounding."""
 
@@ -76,9 +78,8 @@ def _forward(
     size = (
         load_skeleton(source).num_parameters() * getattr(torch, dtype).itemsize if adapter else weights.stat().st_size
     )
-    threads = min(size // BYTES_PER_THREAD, cpu_count())
     if adapter:
-        with _threads(threads):
+        with threads_for(size):
             model, _ = load_base(source, getattr(torch, dtype), quantization=quantization)
         AdapterLoader(model).load(weights)
     else:
@@ -89,17 +90,19 @@ def _forward(
         hook_images(model, PromptImages(source, processor_kwargs))
         after_image = tokens.shape[1] - int((tokens[0] < 0).nonzero().max())
         inputs |= layout_argument(model, inputs["input_ids"]) | {"logits_to_keep": after_image}
-    with _threads(threads), dithered(model, first_row=len(rows)), fast_products(model.device, dtype, model):
-        both = model(**inputs).logits.float()
-    logits, again = both[: len(rows)], both[len(rows) :]
-    changes = (logits[::DITHERED].log_softmax(-1) - again.log_softmax(-1)).abs()
-    return logits, float((changes * (again / 2).softmax(-1)).sum(-1).mean())
+    with threads_for(size):
+        with dithered(model, first_row=len(rows)), fast_long_products(dtype, model):
+            both = model(**inputs).logits.float()
+        logits, again = both[: len(rows)], both[len(rows) :]
+        changes = (logits[::DITHERED].log_softmax(-1) - again.log_softmax(-1)).abs()
+        return logits, float((changes * (again / 2).softmax(-1)).sum(-1).mean())
 
 
 @contextmanager
-def _threads(at_least: int) -> Iterator[None]:
+def threads_for(nbytes: int) -> Iterator[None]:
+    """Let torch use the cores for work on this many bytes, whatever `producer.threads` says."""
     before = torch.get_num_threads()
-    torch.set_num_threads(max(before, at_least))
+    torch.set_num_threads(max(before, min(nbytes // BYTES_PER_THREAD, int(usable_cpus()), MAX_THREADS)))
     try:
         yield
     finally:

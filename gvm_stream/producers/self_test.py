@@ -28,7 +28,7 @@ from gvm_stream.models.loading import model_config
 from gvm_stream.models.vision.image_ids import PROBE
 from gvm_stream.models.vision.processor import PromptImages
 from gvm_stream.producers.engines.base import Completion, Engine, Float32, Request
-from gvm_stream.producers.reference_logits import reference_logits
+from gvm_stream.producers.reference_logits import reference_logits, threads_for
 from gvm_stream.stream.weights.canary import canary_tokens
 
 TEMPERATURES = (0.5, 1.0, 1.5)
@@ -42,6 +42,8 @@ EVIDENCE = 3.0
 """Number of standard errors by which a fault must fit better. For a correct engine it fits worse."""
 UNEXPLAINED = 0.9
 """Largest share of the mean difference that such a fault may leave."""
+JUDGED_PASSES = 8
+"""Approximate number of times that judging reads the logits."""
 
 
 class EarlySamples(NamedTuple):
@@ -101,7 +103,9 @@ def self_test(
             (replace(one, prompt_tokens=images.vocabulary_ids(one.prompt_tokens[first:])), end) for one, end in samples
         ]
         suspect += " Every prompt has an image: does the engine see it?"
-    judge(samples, logits, rounding, dtype, experts=bool(getattr(config, "num_experts_per_tok", 0)), suspect=suspect)
+    experts = bool(getattr(config, "num_experts_per_tok", 0))
+    with threads_for(JUDGED_PASSES * logits.nbytes):
+        judge(samples, logits, rounding, dtype, experts=experts, suspect=suspect)
 
 
 def min_length(images: PromptImages | None) -> int:
@@ -162,9 +166,7 @@ def judge(
     for (request, completion), row in zip(samples, logits, strict=True):
         tokens = torch.tensor([*request.prompt_tokens.tolist(), *completion.tokens.tolist()])
         first = len(request.prompt_tokens) - 1
-        counts = torch.nn.functional.one_hot(tokens[:-1], row.shape[-1]).cumsum(0)[first:]
-        for name, scores, kept in _samplers(row[first : len(tokens) - 1].float(), counts, request.temperature):
-            expected = scores.gather(1, tokens[first + 1 :, None])[:, 0] - kept.logsumexp(-1)
+        for name, expected in _samplers(row[first : len(tokens) - 1].float(), tokens, request.temperature):
             found[name].append((torch.tensor(completion.logprobs) - expected).abs())
     errors = {name: torch.cat(parts) for name, parts in found.items()}
     plain = errors.pop("")
@@ -193,26 +195,44 @@ def judge(
         )
 
 
-def _samplers(logits: Tensor, counts: Tensor, temperature: float) -> Iterator[tuple[str, Tensor, Tensor]]:
-    """Yield plain sampling, without a name, and then each known fault: its name, the scores of all tokens [T, V], and
-    those of the tokens that it samples from. `counts` [T, V] says how often each token has occurred before."""
-    plain, own = logits / temperature, counts - counts[0]
-    yield "", plain, plain
-    yield "no temperature", logits, logits
+def _samplers(logits: Tensor, tokens: Tensor, temperature: float) -> Iterator[tuple[str, Tensor]]:
+    """Yield plain sampling, without a name, and then each known fault: its name, and the log-probs [T] that it gives to
+    the last `tokens`, whose logits are [T, V]. Penalties change only the few tokens that occur, so the rest of the
+    vocabulary is summed once for all of them."""
+    length = len(logits)
+    logits, top = logits - (top := logits.amax(-1, keepdim=True)), top / temperature  # `exp` cannot overflow
+    sampled, buffer = logits.gather(1, tokens[-length:, None])[:, 0], torch.empty_like(logits)
+
+    def weights(temperature: float) -> Tensor:
+        return torch.div(logits, temperature, out=buffer).clamp_(min=-80.0).exp_()  # underflows are slow
+
+    def at(temperature: float) -> Tensor:
+        return sampled / temperature - weights(temperature).sum(-1).log()
+
+    yield "", (logprobs := at(temperature))
+    yield "no temperature", at(1.0)
     for factor in (0.8, 0.95, 1.05, 1.25):
-        scores = plain / factor
-        yield f"{factor:g} times the temperature", scores, scores
+        yield f"{factor:g} times the temperature", at(temperature * factor)
+
+    occurring, places = tokens.unique(return_inverse=True)
+    counts = torch.nn.functional.one_hot(places[:-1], len(occurring)).cumsum(0)[-length:]
+    plain, own = logits[:, occurring] / temperature + top, counts - counts[0]
+    rest = weights(temperature).index_fill_(1, occurring, 0.0).sum(-1).log() + top[:, 0]
+
+    def penalised(scores: Tensor) -> Tensor:
+        return scores.gather(1, places[-length:, None])[:, 0] - scores.logsumexp(-1).logaddexp(rest)
+
     for penalty in (1.02, 1.05, 1.2):
         scores = plain.where(counts == 0, torch.minimum(plain / penalty, plain * penalty))
-        yield f"a repetition penalty of {penalty:g}", scores, scores
+        yield f"a repetition penalty of {penalty:g}", penalised(scores)
     for penalty in (0.2, 0.6):
-        scores = plain - (own > 0) * (penalty / temperature)
-        yield f"a presence penalty of {penalty:g}", scores, scores
-    likeliest = plain.topk(min(plain.shape[1], 4096)).values
-    yield "top-k", plain, likeliest[:, :50]
-    shares = (likeliest - plain.logsumexp(-1, keepdim=True)).exp()
-    mass = shares.where(shares.cumsum(-1) - shares < 0.95, 0.0).sum(-1, keepdim=True).clamp(min=0.95)
-    yield "top-p", plain, plain + mass.log()
+        yield f"a presence penalty of {penalty:g}", penalised(plain - (own > 0) * (penalty / temperature))
+
+    likeliest = logits.topk(min(logits.shape[1], 4096)).values / temperature
+    yield "top-k", sampled / temperature - likeliest[:, :50].logsumexp(-1)
+    shares = (likeliest + (logprobs - sampled / temperature)[:, None]).exp()
+    mass = shares.where(shares.cumsum(-1) - shares < 0.95, 0.0).sum(-1).clamp(min=0.95)
+    yield "top-p", logprobs - mass.log()
 
 
 def _evidence(gains: Tensor) -> float:
