@@ -105,8 +105,9 @@ class VerifierSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     """Share of unscorable rollouts from which on a prompt is reported as flaky."""
     quarantine_flaky: bool = False
     """Quarantine flaky prompts for 50 batches or more."""
-    workers: Annotated[int, Meta(ge=1)] = 1
-    """Number of verifier processes per producer."""
+    workers: Annotated[int, Meta(ge=0)] = 1
+    """Number of verifier processes per producer. 0, which `init` and `train` choose with a GPU: one, and up to eight
+    once verdicts take a millisecond of CPU time, unless the reward uses a GPU or much memory."""
     timeout_s: Annotated[float, Meta(gt=0)] = 10.0
     """Time limit of a verdict, in seconds. A response whose verdict takes longer is unscorable."""
     memory_mib: Annotated[int, Meta(ge=64)] = 4096

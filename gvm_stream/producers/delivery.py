@@ -12,9 +12,6 @@ from gvm_stream.config.stream import REPORT_BYTES
 from gvm_stream.stream.protocol import messages as m
 from gvm_stream.stream.protocol.link import Link
 
-HOLD_S = 0.01
-"""Time in seconds for which a rollout waits for others to share its message. Verdicts arrive one by one, and every
-message costs both ends time."""
 MAX_PER_MESSAGE = 64
 
 
@@ -46,7 +43,7 @@ class Delivery:
             nursery.start_soon(self._send_again)
             async for first in self._rollouts:
                 batch, size = [*first], sum(len(one.payload) for one in first)
-                await trio.sleep(HOLD_S)
+                await trio.lowlevel.checkpoint()  # verdicts that have arrived together share a message
                 while len(batch) < MAX_PER_MESSAGE and size < REPORT_BYTES:
                     try:
                         more = self._rollouts.receive_nowait()

@@ -19,7 +19,7 @@ from gvm_stream.stream.metrics import Metrics
 from gvm_stream.stream.protocol import messages as m
 from gvm_stream.stream.protocol.kept_tokens import encode_kept
 from gvm_stream.stream.protocol.payload import pack, sampled_spans
-from gvm_stream.verify.outages.scoring import can_go_down, score
+from gvm_stream.verify.outages.scoring import Asked, ask_together, can_go_down, score
 from gvm_stream.verify.pool import VerifierPool
 from gvm_stream.verify.text_match import answer_text
 from gvm_stream.verify.verdict import Verdict, VerdictScored, VerifyItem
@@ -59,7 +59,7 @@ class Verdicts:
     def time(self) -> m.VerifierTime:
         if not (self._holds.ids or self._pool.outages.held):
             self._clock.read_pool(counts=True)
-        workers = self._config.verifier.workers
+        workers = self._pool.workers
         return m.VerifierTime(seconds=self._clock.seconds, verdicts=self._clock.verdicts, workers=workers)
 
     async def each(self, finished: Sequence[Ended]) -> None:
@@ -67,9 +67,10 @@ class Verdicts:
         started, items = self._begin(finished)
         plain: list[int] = []
         async with trio.open_nursery() as nursery:
+            begun = ask_together(self._pool, items, nursery.start_soon)
             for index, item in enumerate(items):
                 if can_go_down(self._pool.settings, item.kind):
-                    nursery.start_soon(self._score, [finished[index]], [item], (), started)
+                    nursery.start_soon(self._score, [finished[index]], [item], (), started, begun.get(index))
                 else:
                     plain.append(index)
             await self._pool.verify(
@@ -100,7 +101,12 @@ class Verdicts:
         return trio.current_time(), [done.item(request.judged, self._decode) for request, done in finished]
 
     async def _score(
-        self, finished: Sequence[Ended], items: Sequence[VerifyItem], comparing: Sequence[str], started: float
+        self,
+        finished: Sequence[Ended],
+        items: Sequence[VerifyItem],
+        comparing: Sequence[str],
+        started: float,
+        first: Asked | None = None,
     ) -> None:
         verdicts, ids = None, [request.id for request, _ in finished]
         with self._holds.hold(ids):
@@ -108,7 +114,10 @@ class Verdicts:
                 self.release(ids)
             own = [completion.verdict for _, completion in finished]  # a failed episode leaves its group
             asked = [item for item, verdict in zip(items, own, strict=True) if not verdict]
-            scored = iter(await score(self._pool, asked, comparing, evaluation=is_evaluation(ids[0])) if asked else ())
+            evaluation = is_evaluation(ids[0])
+            scored = iter(
+                await score(self._pool, asked, comparing, evaluation=evaluation, first=first) if asked else ()
+            )
             verdicts = [verdict or next(scored) for verdict in own]
         self._end(finished, verdicts, started)
 

@@ -74,6 +74,16 @@ class VerifierPool:
         """Number of responses that can wait for a service at the same time."""
         return self.settings.concurrency * max(map(len, self._services.values()), default=0)
 
+    @property
+    def workers(self) -> int:
+        """Number of responses that can be judged in workers at the same time."""
+        return self._workers.count
+
+    @property
+    def is_quick(self) -> bool:
+        """True if verdicts take hardly longer than their way to a worker, so that asking for many at once pays."""
+        return self._workers.are_quick and not self._services
+
     async def verify(
         self, items: Sequence[VerifyItem], on_verdict: Callable[[int, Verdict], None] = _ignore
     ) -> list[Verdict]:
@@ -145,14 +155,14 @@ class VerifierPool:
     async def _start(self, kinds: Set[str]) -> None:
         """Start the processes for further kinds of verifiers."""
         settings = self.settings
-        _allow_open_files(1024 + 4 * settings.workers * settings.concurrency)
+        _allow_open_files(1024 + 4 * self.workers * settings.concurrency)
         await self._template.prepare(kinds)
         await self._workers.discard_idle()
         greeting = await self._workers.add()
         self.take_lists = greeting.take_lists
         usable = {kind for kind in kinds & {"http", *MODEL_KINDS} if not verifier_problem(settings, [kind])}
         waiting = (usable - {"reward_model"}) | ({*greeting.asynchronous} - self._services.keys())
-        for parts, count in ((waiting, settings.workers), (usable & {"reward_model"}, 1)):
+        for parts, count in ((waiting, settings.workers or 1), (usable & {"reward_model"}, 1)):
             make = partial(ServiceClient, settings, self._template, tuple(parts), self.stats, self._workers.ask)
             services = [make() for _ in range(count if parts else 0)]
             self._services |= dict.fromkeys(parts, services)

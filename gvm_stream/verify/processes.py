@@ -10,6 +10,7 @@ import sys
 import tempfile
 from collections.abc import Sequence, Set
 from itertools import count
+from pathlib import Path
 
 import anyio
 import anyio.abc
@@ -19,6 +20,7 @@ import psutil
 from anyio.streams.buffered import BufferedByteReceiveStream
 
 from gvm_stream.common.processes.program import module_command
+from gvm_stream.common.processes.system import available_memory
 from gvm_stream.config import VerifierSection
 from gvm_stream.errors import ConfigError, StreamError
 from gvm_stream.verify.code.confinement import require_sandbox
@@ -34,6 +36,10 @@ STOP_S = 5.0
 """Longest time that a template may take to end, in seconds. After that it is killed."""
 NICE = 10
 """Nice value of a worker with a slow item."""
+MEASURED_VERDICTS = 64
+"""Number of verdicts over which the CPU time of a worker is measured. The system counts it in steps of 10 ms."""
+MEMORY_SHARE = 0.25
+"""Share of the available memory that the copies of a worker may take."""
 MAX_FOLDER_BYTES = 64
 """Longest path of the temporary folder that leaves room for a socket in it, whose path may have about 100 bytes."""
 
@@ -56,6 +62,8 @@ class WorkerProcess:
         self._process: psutil.Process | None = None
         self.judged = 0
         """Number of verdicts that were received."""
+        self._measured = (0, 0.0)
+        """`judged` and the CPU seconds at the last measurement."""
 
     async def greet(self, service: Service | None = None) -> None:
         """Wait until the process is ready. Raise ConfigError if it cannot be that `service`."""
@@ -81,6 +89,23 @@ class WorkerProcess:
         if self._process:
             with contextlib.suppress(psutil.Error):  # it has ended, or has a lower priority already
                 self._process.nice(NICE)
+
+    def cpu_per_verdict(self) -> float:
+        """Return the CPU seconds of a recent verdict, once in `MEASURED_VERDICTS`, and else 0. The first ones do not
+        count, since they may import or load something."""
+        judged, seconds = self._measured
+        if self._process and self.judged >= judged + MEASURED_VERDICTS:
+            with contextlib.suppress(psutil.Error):
+                self._measured = self.judged, sum(self._process.cpu_times()[:2])
+                return (self._measured[1] - seconds) / (self.judged - judged) if judged else 0.0
+        return 0.0
+
+    def has_room_for(self, copies: int) -> bool:
+        """Return whether so many processes like this one fit. None does if it uses a GPU, whose memory is divided."""
+        with contextlib.suppress(psutil.Error, OSError):
+            if self._process and b"/dev/nvidia" not in Path(f"/proc/{self._process.pid}/maps").read_bytes():
+                return copies * int(self._process.memory_info().rss) <= MEMORY_SHARE * available_memory()
+        return False
 
     def has_ended(self) -> bool:
         try:

@@ -5,6 +5,9 @@ in the process that judges it, which ends itself when the time is up. Starting a
 code that never returns to the interpreter is stopped, too. An item that takes much longer than the others is slow. It
 keeps its process, after a while at a lower priority, and another process takes its place, so that a computation without
 end does not delay other items. There are never more slow processes than workers.
+
+With `workers = 0` there is one at first, which serves a quick verifier best and keeps the state of a user's function in
+one place. More follow once it has shown that verdicts take CPU time, and that there is room for its copies.
 """
 
 from __future__ import annotations
@@ -19,6 +22,7 @@ import anyio
 import anyio.abc
 import msgspec
 
+from gvm_stream.common.processes.system import usable_cpus
 from gvm_stream.config import VerifierSection
 from gvm_stream.verify.parts.messages import Greeting, PartCall, PartResult, time_limit
 from gvm_stream.verify.processes import LOST, Template, WorkerProcess
@@ -27,18 +31,24 @@ from gvm_stream.verify.verdict import CRASHED, TIMEOUT, Verdict, VerifyItem
 
 CHUNK = 32
 """Largest number of items that are sent to a worker at once."""
-CHUNK_S = 0.005
-"""Time that a chunk of items should take, in seconds."""
+CHUNK_S = 0.02
+"""Time that a chunk of items should take, in seconds. Beside a busy engine, the exchange alone takes some ms."""
 TIMEOUT_S = 0.03
 """Shortest time after which an item is slow, in seconds."""
 SLOW_FACTOR = 5.0
 """Multiple of the recent mean time of an item after which an item is slow."""
+PATIENCE_S = 1.0
+"""Seconds for which items wait behind a slow call of a user's function, before another worker calls it for them."""
 GRACE_S = 5.0
 """Seconds after which a worker that should have ended itself is killed. It may have been stopped from outside."""
 CONTROL_WAIT_S = 5.0
 """Seconds after which a control gets a worker of its own, because all items ahead of it may hang."""
 MEAN_WEIGHT = 0.05
 """Weight of each new verdict in the moving average of the time of a verdict."""
+MAX_WORKERS = 8
+"""Largest number of workers with `workers = 0`. They never get more than half of the cores."""
+COSTLY_S = 0.001
+"""CPU seconds of a verdict from which more workers help."""
 
 Job = VerifyItem | PartCall
 Result = Verdict | PartResult
@@ -63,7 +73,9 @@ class _Turn(msgspec.Struct):
     indices: deque[int]
     slot: ExitStack
     slow: bool = False
-    """True if one of the items was slow. The worker has then lost its other items, perhaps also its priority."""
+    """True if one of the items was slow. The worker may then have lost its priority."""
+    relieved: bool = False
+    """True if its other items have gone back to the queue. It would still judge them, so it is of no further use."""
     aside: bool = False
     """True if the worker has left its slot to another one and counts as a slow process."""
 
@@ -71,13 +83,20 @@ class _Turn(msgspec.Struct):
 class Workers:
     def __init__(self, settings: VerifierSection, template: Template, stats: PoolStats) -> None:
         self._settings, self._template, self.stats = settings, template, stats
-        self._slots = anyio.Semaphore(settings.workers)
-        self._slow = anyio.Semaphore(settings.workers)
+        self.count = settings.workers or 1
+        """Number of workers that judge at a time, without the slow ones."""
+        self._most = settings.workers or min(MAX_WORKERS, int(usable_cpus()) // 2)
+        self._slots, self._slow = anyio.Semaphore(self.count), anyio.Semaphore(self.count)
         self._idle: list[WorkerProcess] = []
         self._mean_s = CHUNK_S
         self._keeps_slow = settings.runs_user_code
         """Users' functions may load a model or start a process with their first item, so a new worker would be slow
-        again. Such workers get one item at a time, keep their priority, and are used again."""
+        again. Such workers begin with a single item, keep their priority, and are used again."""
+
+    @property
+    def are_quick(self) -> bool:
+        """True if recent items took so little time that several are sent to a worker at once."""
+        return 2 * self._mean_s <= CHUNK_S
 
     async def add(self) -> Greeting:
         """Start a worker, so that the first responses do not wait for it."""
@@ -96,7 +115,7 @@ class Workers:
         try:
             async with anyio.create_task_group() as tasks:
                 call = _Call(items, verdicts, queue, tasks, on_verdict)
-                for _ in range(min(self._settings.workers, len(items))):
+                for _ in range(min(self.count, len(items))):
                     tasks.start_soon(self._take_turn, call)
         finally:
             self.stats.waiting -= len(queue)
@@ -113,10 +132,12 @@ class Workers:
             if not call.queue:
                 return
             worker = await self._worker()
-            turn = _Turn(call, worker, self._take(call, self._settings.recycle_after - worker.judged), slot)
+            room = 1 if self._keeps_slow and not worker.judged else self._settings.recycle_after - worker.judged
+            turn = _Turn(call, worker, self._take(call, room), slot)
             keep = False
             try:
                 keep = await self._judge(turn)
+                self._grow(worker)
             finally:
                 self.stats.running -= len(turn.indices)
                 await self._release_worker(worker, keep=keep)
@@ -140,22 +161,35 @@ class Workers:
             self.stats.killed += 1
             self._finish_lost(turn.call, turn.indices, anyio.current_time() - started, limit)
             return False
-        return self._keeps_slow or not turn.slow
+        return not turn.relieved if self._keeps_slow else not turn.slow
+
+    def _grow(self, worker: WorkerProcess) -> None:
+        """Allow all workers if this one shows that they help. They are started when items wait for them."""
+        if self.count < self._most and worker.cpu_per_verdict() >= COSTLY_S and worker.has_room_for(self._most):
+            for _ in range(self.count, self._most):
+                self._slots.release()
+                self._slow.release()
+            self.count = self._most
 
     async def _next_verdicts(self, turn: _Turn) -> list[Result]:
+        began = anyio.current_time()
         while True:
             with anyio.move_on_after(max(TIMEOUT_S, SLOW_FACTOR * self._mean_s)):
                 return await turn.worker.receive()
-            self._set_aside(turn)
+            self._set_aside(turn, relieve=not self._keeps_slow or anyio.current_time() - began > PATIENCE_S)
 
-    def _set_aside(self, turn: _Turn) -> None:
-        """Handle a turn whose first item is slow. Its other items go back to the queue. If there are fewer slow
-        processes than allowed, another worker takes over its slot."""
+    def _set_aside(self, turn: _Turn, *, relieve: bool) -> None:
+        """Handle a turn whose first item is slow. With `relieve`, its other items go back to the queue. If there are
+        fewer slow processes than allowed, another worker takes over its slot."""
         if turn.slow and not self._keeps_slow:  # for the second time at least
             turn.worker.give_way()
         turn.slow = True
-        while len(turn.indices) > 1:
-            self._put_back(turn.call, [turn.indices.pop()])
+        if relieve and len(turn.indices) > 1:
+            turn.relieved = True
+            while len(turn.indices) > 1:
+                self._put_back(turn.call, [turn.indices.pop()])
+            if turn.aside:
+                turn.call.tasks.start_soon(self._take_turn, turn.call)
         if not turn.aside:
             with contextlib.suppress(anyio.WouldBlock):
                 self._slow.acquire_nowait()
@@ -167,7 +201,7 @@ class Workers:
     def _take(self, call: _Call, max_items: int) -> deque[int]:
         """Take the next items from the queue: few if they take long, so that all workers are busy until the end."""
         in_time = max(1, min(CHUNK, int(CHUNK_S / self._mean_s)))
-        size = min(len(call.queue), 1 if self._keeps_slow else max_items, in_time)
+        size = min(len(call.queue), max_items, in_time)
         self.stats.waiting -= size
         self.stats.running += size
         return deque(call.queue.popleft() for _ in range(size))
@@ -209,7 +243,7 @@ class Workers:
         return await self._template.fork()
 
     async def _release_worker(self, worker: WorkerProcess, *, keep: bool) -> None:
-        room = self._settings.workers * (2 if self._keeps_slow else 1)
+        room = self.count * (2 if self._keeps_slow else 1)
         if keep and worker.judged < self._settings.recycle_after and len(self._idle) < room:
             self._idle.append(worker)
             return

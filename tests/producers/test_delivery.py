@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from gvm_stream.allocator.types import Failed
 from gvm_stream.config.stream import REPORT_BYTES
-from gvm_stream.producers.delivery import HOLD_S, MAX_PER_MESSAGE, Delivery
+from gvm_stream.producers.delivery import MAX_PER_MESSAGE, Delivery
 from gvm_stream.stream.protocol import messages as m
 from tests.support.effort import effort
 
@@ -78,7 +78,7 @@ async def finish(delivery: Delivery, *works: int) -> None:
     """These rollouts end together."""
     for work in works:
         delivery.put(rollout(work))
-    await trio.sleep(5 * HOLD_S)
+    await trio.testing.wait_all_tasks_blocked()
 
 
 async def test_rollouts_that_end_together_share_a_message(autojump_clock: trio.testing.MockClock) -> None:
@@ -89,6 +89,12 @@ async def test_rollouts_that_end_together_share_a_message(autojump_clock: trio.t
         assert cable.take() == [[0, 1, 2], [3]]
         await finish(delivery, *range(4, 104))
         assert [len(works) for works in cable.take()] == [MAX_PER_MESSAGE, 100 - MAX_PER_MESSAGE]
+
+
+async def test_no_rollout_waits_for_the_clock(mock_clock: trio.testing.MockClock) -> None:
+    async with delivering(*range(200)) as (delivery, cable):
+        await finish(delivery, *range(200))
+        assert sum(map(len, cable.take())) == 200
 
 
 async def test_a_rollout_stays_in_flight_until_it_is_received(autojump_clock: trio.testing.MockClock) -> None:
@@ -247,5 +253,5 @@ async def test_large_rollouts_do_not_pile_up_in_one_message(autojump_clock) -> N
     async with delivering(1, 2, 3) as (delivery, cable):
         for work in (1, 2, 3):
             delivery.put(replace(rollout(work), payload=memoryview(bytes(REPORT_BYTES // 2))))
-        await trio.sleep(3 * HOLD_S)
+        await trio.testing.wait_all_tasks_blocked()
         assert cable.take() == [[1, 2], [3]]

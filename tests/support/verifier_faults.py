@@ -26,6 +26,11 @@ def misbehave(answer: str, response: str) -> float:
         case "sleep":
             time.sleep(float(answer))
             return 1.0
+        case "compute":
+            end = time.process_time() + float(answer)
+            while time.process_time() < end:
+                pass
+            return 1.0
         case "allocate":
             return float(len(bytearray(int(answer) << 20)))
         case "process id":

@@ -16,7 +16,9 @@ import msgspec
 import pytest
 
 from gvm_stream.config import VerifierSection
+from gvm_stream.verify import processes, timeouts
 from gvm_stream.verify.frames import frame, read_frame
+from gvm_stream.verify.outages.scoring import ask_together, score
 from gvm_stream.verify.pool import VerifierPool
 from gvm_stream.verify.timeouts import CHUNK
 from gvm_stream.verify.verdict import CRASHED, TIMEOUT, VerdictUnscorable, VerifyItem
@@ -265,3 +267,41 @@ def test_workers_end_with_their_parent_in_the_middle_of_an_item() -> None:
     for process in processes:
         assert select.select([process], [], [], TIMEOUT_S)[0]
         os.close(process)
+
+
+def test_a_quick_function_gets_its_items_in_chunks_and_a_hanging_one_does_not_hold_up_the_others() -> None:
+    async def main() -> None:
+        async with VerifierPool(with_limit(1e6)) as pool, anyio.create_task_group() as tasks:
+            while not pool.is_quick:
+                await pool.verify([ask("1")] * 20)
+            items = [ask("hang"), ask("1"), ask("2")]
+            begun = ask_together(pool, items, tasks.start_soon)
+            while not pool.stats.running:
+                await anyio.lowlevel.checkpoint()
+            assert pool.stats.running > 1
+            for index in (1, 2):
+                assert rewards(await score(pool, [items[index]], first=begun[index])) == [index]
+            assert pool.stats.running == 1
+            tasks.cancel_scope.cancel()
+
+    anyio.run(main, backend="trio")
+
+
+@pytest.mark.parametrize(
+    ("workers", "cpu_s", "memory", "expected"),
+    [(0, 0.002, 1 << 40, 3), (0, 0.0, 1 << 40, 1), (0, 0.002, 1 << 20, 1), (1, 0.002, 1 << 40, 1)],
+)
+@pytest.mark.skipif(sys.platform != "linux", reason="elsewhere it is not known whether a process uses a GPU")
+def test_workers_that_are_left_open_multiply_if_verdicts_take_cpu_time_and_there_is_room(
+    monkeypatch: pytest.MonkeyPatch, workers: int, cpu_s: float, memory: int, expected: int
+) -> None:
+    monkeypatch.setattr(timeouts, "usable_cpus", lambda: 6)
+    monkeypatch.setattr(processes, "available_memory", lambda: memory)
+
+    async def main() -> None:
+        async with VerifierPool(with_limit(60, workers=workers)) as pool:
+            for _ in range(3):
+                assert rewards(await pool.verify([ask("compute", str(cpu_s))] * 80)) == [1] * 80
+            assert pool.workers == expected
+
+    anyio.run(main)

@@ -99,6 +99,8 @@ def decide(model: str, data: str, overrides: AnyOverrides = (), *, out: Path = P
 
     # The reward, the lengths and the tasks, from all rows.
     prompts, survey = _decide_reward_and_lengths(draft, tokenizer, tiny=tiny)
+    if gpus and not draft.config().environment.id:
+        draft.decide("verifier.workers", 0, "one process, and more on the free cores if verdicts take time")
     if not (gpus or engine_is_given):
         _prefer_shared_prefixes(draft, source)
     if draft.config().data.images:

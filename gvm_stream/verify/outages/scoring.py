@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from functools import partial
 
 import anyio
 from msgspec.structs import replace
@@ -16,18 +17,54 @@ from gvm_stream.verify.verdict import Verdict, VerdictScored, VerdictUnscorable,
 SELF_CONTAINED = (ANSWER_KINDS - {"code"}) | {"format", "agent"}
 """Verifiers that depend on nothing but rollout and gold answer."""
 
+Asked = Callable[[], Awaitable[list[Verdict]]]
+"""Waits for the result of a first attempt that is under way."""
+
 
 def can_go_down(settings: VerifierSection, kind: str) -> bool:
     return not SELF_CONTAINED.issuperset(parts_of(settings, kind))
 
 
+def ask_together(
+    pool: VerifierPool, items: Sequence[VerifyItem], start_soon: Callable[..., object]
+) -> dict[int, Asked]:
+    """Begin the first attempts at those `items` that `score` takes one by one, and return them by index. A quick reward
+    gets them in a few messages, which is several times as fast. Any other reward gets none."""
+    indices = [index for index, item in enumerate(items) if can_go_down(pool.settings, item.kind)]
+    if len(indices) < 2 or not pool.is_quick or pool.outages.held:
+        return {}
+    verdicts: dict[int, Verdict] = {}
+    known = [anyio.Event() for _ in indices]
+
+    def take(at: int, verdict: Verdict) -> None:
+        verdicts[at] = verdict
+        known[at].set()
+
+    async def result(at: int) -> list[Verdict]:
+        await known[at].wait()
+        return [verdicts[at]]
+
+    start_soon(pool.verify, [items[index] for index in indices], take)
+    return {index: partial(result, at) for at, index in enumerate(indices)}
+
+
 async def score(
-    pool: VerifierPool, items: Sequence[VerifyItem], comparing: Collection[str] = (), *, evaluation: bool = False
+    pool: VerifierPool,
+    items: Sequence[VerifyItem],
+    comparing: Collection[str] = (),
+    *,
+    evaluation: bool = False,
+    first: Asked | None = None,
 ) -> list[Verdict]:
-    """Return the verdicts on one response, or on several to one prompt, which are a group for the parts `comparing`."""
+    """Return the verdicts on one response, or on several to one prompt, which are a group for the parts `comparing`.
+    `first` is from `ask_together`."""
     settings = pool.settings
 
     async def attempt(*, control: bool) -> list[Verdict]:
+        nonlocal first
+        begun, first = first, None
+        if begun:
+            return await begun()
         asked = [replace(item, control=control) for item in items]
         return await (pool.verify_group(asked, comparing, evaluation=evaluation) if comparing else pool.verify(asked))
 
