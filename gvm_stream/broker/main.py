@@ -50,6 +50,7 @@ from gvm_stream.stream.protocol.authentication import listening
 from gvm_stream.stream.protocol.membership import open_run, record_ending
 from gvm_stream.stream.protocol.messages import Status
 from gvm_stream.stream.protocol.shared_config import shared_config_of
+from gvm_stream.stream.protocol.sockets import is_loopback, parse_address
 from gvm_stream.tasks.data.progress import relay_progress
 from gvm_stream.tasks.data.prompt_store import describe, load_prompt_set, samples_heldout, save_prompt_set
 from gvm_stream.tasks.data.prompts import PromptSet
@@ -177,11 +178,13 @@ async def allocate(
 
 
 def open_spool(config: Config, folder: Path) -> Spool:
-    """Return the spool on disk, or one in memory if `stream.spool` is false."""
+    """Return the spool on disk, or one in memory if `stream.spool` is false. If all processes are on this machine,
+    none outlives its failure, so their messages need not wait for the journal to be synced."""
     if not config.stream.spool:
         return MemorySpool()
     (folder / SPOOL).parent.mkdir(parents=True, exist_ok=True)
-    return SqliteSpool(folder / SPOOL)
+    host, _ = parse_address(config.stream.address, "stream.address")
+    return SqliteSpool(folder / SPOOL, sync_all=not is_loopback(host))
 
 
 async def show_progress(broker: Broker, display: RunDisplay) -> None:

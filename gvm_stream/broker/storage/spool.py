@@ -2,8 +2,8 @@
 
 An allocator is a deterministic state machine, so its newest snapshot and the journal entries after it restore it. The
 payloads of scored rollouts, and the batches made of them, are kept until every checkpoint of the learner includes them.
-The changes of one turn of the allocator are stored completely or not at all, and a commit is on disk when `write`
-returns.
+The changes of one turn of the allocator are stored completely or not at all, and no kill undoes a commit once
+`write` has returned.
 
 This module has the interface of a spool and an implementation that keeps everything in memory. The implementation on
 disk is in `sqlite_spool`.

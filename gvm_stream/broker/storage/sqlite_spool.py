@@ -65,13 +65,19 @@ class SqliteSpool:
     call can be repeated.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, *, sync_all: bool = True) -> None:
         """Open or create `path`.
+
+        No kill of a process undoes a commit. Without `sync_all`, a failure of the machine may undo the last ones, back
+        to the last that had a snapshot or deleted batches. Payloads are synced in any case, before their commit, which
+        could otherwise outlast them.
 
         Raise `StreamError` if another process has it open, if it is damaged or has another format, or if it cannot be
         opened.
         """
-        self._path = path
+        self._path, self._sync_all = path, sync_all
+        self._syncs = True
+        """Whether SQLite is set to sync every commit."""
         self._note = path.with_name(f"{path.name}-settled")
         self._recent = Payloads()
         self._oldest_checkpoint_step = 0
@@ -122,11 +128,12 @@ class SqliteSpool:
         with _failing(self._path, "written"), self._db as db:
             if commit.extents:
                 self._files.write()
-            if (
-                commit.committed
-                or commit.snapshot is not None
-                or commit.oldest_checkpoint_step > self._oldest_checkpoint_step
-            ):
+            # Checkpoints and config.json rely on a snapshot, and the files of deleted batches are overwritten.
+            lasting = commit.snapshot is not None or commit.oldest_checkpoint_step > self._oldest_checkpoint_step
+            if (syncs := self._sync_all or lasting) != self._syncs:
+                db.execute(f"PRAGMA synchronous = {'FULL' if syncs else 'NORMAL'}")
+                self._syncs = syncs
+            if commit.committed or lasting:
                 db.execute("BEGIN IMMEDIATE")
                 db.executemany(
                     "REPLACE INTO batch VALUES (?, ?)", [(step, _sealed(batch)) for step, batch in commit.committed]

@@ -1,7 +1,7 @@
 """Writes the broker's changes to the spool and then sends its messages.
 
 A turn is what the broker has done since the previous call of `put`: changes to write and messages to send. The messages
-of a turn are sent after its changes are on disk, so that no peer learns of anything that a crash could undo. Only
+of a turn are sent after its changes are stored, so that no peer knows of anything that a crash has undone. Only
 observers are answered at once, because a status is no promise and must not wait for a disk that hangs. Turns that
 arrive while a commit is being written are written together in the next one.
 """

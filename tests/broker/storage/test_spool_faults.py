@@ -33,7 +33,7 @@ from pathlib import Path
 from gvm_stream.broker.storage.sqlite_spool import SqliteSpool
 from tests.support.spools import commit, turn, turns_in
 
-spool = SqliteSpool(Path(sys.argv[1]))
+spool = SqliteSpool(Path(sys.argv[1]), sync_all=False)
 done = turns_in(spool)
 print(done, flush=True)
 while done < float(sys.argv[2]):
@@ -260,3 +260,17 @@ def test_another_format_is_refused_and_left_as_it_is(path: Path, statement: str,
 def test_a_place_where_no_file_can_be_is_refused(tmp_path: Path) -> None:
     with pytest.raises(StreamError, match="unable to open database file"):
         SqliteSpool(tmp_path / "missing" / "spool")
+
+
+@pytest.mark.parametrize("sync_all", [False, True])
+def test_a_commit_that_others_rely_on_is_always_synced(path: Path, sync_all: bool) -> None:
+    with contextlib.closing(SqliteSpool(path, sync_all=sync_all)) as spool:
+
+        def is_synced(changes: Changes) -> bool:
+            commit(spool, changes)
+            return spool._db.execute("PRAGMA synchronous").fetchone() == (2,)
+
+        assert is_synced(Changes(journal=[b"entry"], committed=[(0, b"batch")])) == sync_all
+        assert is_synced(Changes(snapshot=b"state"))
+        assert is_synced(Changes(journal=[b"entry"])) == sync_all
+        assert is_synced(Changes(oldest_checkpoint_step=1))
