@@ -3,6 +3,9 @@
 The connection is a `Link` in the event loop of a second thread, so that heartbeats and messages go out while the
 learner computes. The allocator may be killed and restarted at any time: the feed then repeats what has not been
 acknowledged, and the learner continues training on what it has.
+
+The next batch is asked for together with the result of the last one, and arrives while the learner publishes or saves.
+It cannot come earlier: its lags and coefficients depend on that result, and so does whether there is one.
 """
 
 from __future__ import annotations
@@ -68,7 +71,7 @@ class Feed:
         self._batch: Batch | None = None
         """The newest batch that has arrived and has not been handed out."""
         self._wanted: BatchRequest | None = None
-        """The request for the batch that the learner waits for."""
+        """The request for the learner's next batch."""
         self._step = 0
         """Number of batches that the model in memory has been trained on."""
         self._unacked: dict[int, StepDone] = {}
@@ -109,6 +112,10 @@ class Feed:
         Raise StreamError if the allocator refuses this learner or is silent for `stream.progress_s`.
         """
         return self._portal.call(self._wait_for_batch, step)
+
+    def ask_ahead(self, step: int) -> None:
+        """Ask for batch `step`, so that it is there when `batch` is called."""
+        self._token.run_sync_soon(self._ask, step)
 
     def wait_for_stop(self) -> None:
         """Wait until the allocator ends the run. It evaluates the last weights meanwhile."""
@@ -211,6 +218,11 @@ class Feed:
                 self._left = True
         self._outbox.send_nowait(message)
 
+    def _ask(self, step: int) -> None:
+        if self._wanted is None or self._wanted.step != step:
+            self._wanted = BatchRequest(step=step)
+            self._outbox.send_nowait(self._wanted)
+
     def _repeat(self) -> None:
         """Send again what the allocator may not have received or not have saved, and what the learner waits for."""
         for message in (self._published, *self._unacked.values(), self._checkpointed, self._wanted):
@@ -218,9 +230,11 @@ class Feed:
                 self._outbox.send_nowait(message)
 
     async def _wait_for_batch(self, step: int) -> Batch | None:
-        self._step, self._wanted = step, BatchRequest(step=step)
-        self._outbox.send_nowait(self._wanted)
+        self._step = step
+        self._ask(step)
         try:
+            if self._is_over():  # also if the batch has arrived
+                return None
             while self._batch is None or self._batch.step != step:
                 if not await self._wait(f"batch {step}"):
                     return None
@@ -235,9 +249,7 @@ class Feed:
     async def _wait(self, waiting_for: str) -> bool:
         """Wait for news, and repeat everything if there is none for `stream.silence_s`. Return False if the learner
         should not wait any longer."""
-        if self._problem is not None:
-            raise self._problem
-        if self.stop is not None or self._interrupted or self.alarm():
+        if self._is_over():
             return False
         self._waiting_for = waiting_for
         with trio.move_on_after(self._stream.silence_s) as timeout:
@@ -246,6 +258,11 @@ class Feed:
         if timeout.cancelled_caught:  # a message or its answer may have been lost
             self._repeat()
         return True
+
+    def _is_over(self) -> bool:
+        if self._problem is not None:
+            raise self._problem
+        return self.stop is not None or self._interrupted or bool(self.alarm())
 
     async def _wait_for_acks(self, timeout_s: float) -> None:
         with trio.move_on_after(timeout_s):

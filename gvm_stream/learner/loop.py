@@ -220,9 +220,14 @@ class Learner:
         if batch.step >= self._committed:
             self._changed |= result.trained
             due = self._changed and self._step % self._config.learner.publish_every == 0
-            if due or self._best.is_evaluated(self._step):  # also after a skipped batch, since they may be the best
+            due = due or self._best.is_evaluated(self._step)  # also after a skipped batch, since they may be the best
+            self._report(batch, result, waited_s, self._version + (due or self._changed))
+            if result.trained and not self._at_the_end:  # a skipped batch may end the run below
+                self._feed.ask_ahead(self._step)
+            if due:
                 self._publish(batch.groups if result.trained else ())
-            self._report(batch, result, waited_s)
+            export_batch(self._metrics, self._pace, batch, result, self._config.allocation.max_lag)
+            self._track(self._step, self._metrics.scalars())
         elif self._step == self._committed:
             self._publish()
         faulty = result.cause in ("not_finite", "mismatch")  # the allocator judges batches without a signal
@@ -263,7 +268,7 @@ class Learner:
         batch_s = self._pace.read(time.monotonic())[0]
         self._metrics.set("gvm_disk_needed_bytes", self._saving.needed_bytes(self._expected, batch_s))
 
-    def _report(self, batch: Batch, result: StepResult, waited_s: float) -> None:
+    def _report(self, batch: Batch, result: StepResult, waited_s: float, version: int) -> None:
         warning = "; ".join(
             filter(None, (self._warning, self._publisher.warning, self._saving.warning, self._folder_warning))
         )
@@ -271,7 +276,7 @@ class Learner:
         self._feed.send(
             StepDone(
                 step=batch.step,
-                version=self._version + self._changed,
+                version=version,
                 trained=result.trained,
                 reason=result.reason,
                 fates=result.fates,
@@ -279,5 +284,3 @@ class Learner:
                 stats=stats,
             )
         )
-        export_batch(self._metrics, self._pace, batch, result, self._config.allocation.max_lag)
-        self._track(self._step, self._metrics.scalars())

@@ -349,3 +349,26 @@ async def test_nothing_is_repeated_after_the_goodbye() -> None:
         await trio.to_thread.run_sync(stage.feed.wait_for_stop)
         stage.feed.send(CHECKPOINTED)
         await stage.next(CHECKPOINTED)
+
+
+async def test_a_batch_that_is_asked_for_ahead_is_asked_for_once() -> None:
+    async with staged(local_stream()) as stage:
+        await stage.join()
+        stage.feed.ask_ahead(4)
+        await stage.next(m.BatchRequest(step=4))
+        stage.allocator.say(batch(4))
+        assert await stage.batch(4) == batch(4)
+        stage.feed.send(DONE)
+        await stage.next(DONE)
+
+
+async def test_a_batch_that_has_come_ahead_is_not_trained_on_after_an_interruption() -> None:
+    async with staged(local_stream()) as stage:
+        await stage.join()
+        stage.feed.send(DONE)
+        stage.feed.ask_ahead(5)
+        await stage.next(DONE, m.BatchRequest(step=5))
+        stage.allocator.say(batch(5), m.StepAck(step=4))
+        await trio.to_thread.run_sync(stage.feed.wait_for_acks, 60)
+        stage.feed.interrupted = True
+        assert await stage.batch(5) is None

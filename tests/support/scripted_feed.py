@@ -59,6 +59,9 @@ class ScriptedFeed:
             raise Killed
         return None if self.interrupted else Batch(step=step, groups=(self._batches[step],))
 
+    def ask_ahead(self, step: int) -> None:
+        assert step == self._next_step
+
     def wake(self) -> None:
         self.woken = True
 

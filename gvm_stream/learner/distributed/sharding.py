@@ -139,6 +139,10 @@ class SharedFeed:
                 self.problem = error
         return self._ranks.share(found)
 
+    def ask_ahead(self, step: int) -> None:
+        if self._feed:
+            self._feed.ask_ahead(step)
+
     def wait_for_stop(self) -> None:
         if self._feed:
             self._feed.wait_for_stop()
