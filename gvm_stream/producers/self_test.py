@@ -214,7 +214,7 @@ def _samplers(logits: Tensor, tokens: Tensor, temperature: float) -> Iterator[tu
     for factor in (0.8, 0.95, 1.05, 1.25):
         yield f"{factor:g} times the temperature", at(temperature * factor)
 
-    occurring, places = tokens.unique(return_inverse=True)
+    occurring, places = torch.unique(tokens, return_inverse=True)
     counts = torch.nn.functional.one_hot(places[:-1], len(occurring)).cumsum(0)[-length:]
     plain, own = logits[:, occurring] / temperature + top, counts - counts[0]
     rest = weights(temperature).index_fill_(1, occurring, 0.0).sum(-1).log() + top[:, 0]
