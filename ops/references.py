@@ -174,7 +174,7 @@ measured or is not finite is null.
 
 This page has the main objects. [The file of their types](../{source}) explains every key of the others.
 """
-MAIN_OBJECTS = ("RunReport", "AllocationReport", "GainReport", "RowToCheck", "HistoryReport")
+MAIN_OBJECTS = ("RunReport", "AllocationReport", "GainReport", "RowToCheck", "TimeReport", "HistoryReport")
 METRICS = """\
 Every process serves Prometheus metrics at `http://HOST:PORT/metrics`, on `metrics.port` or the next free port. That
 endpoint has the full description of each metric, and the buckets of histograms.

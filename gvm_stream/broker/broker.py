@@ -15,9 +15,11 @@ This module passes each message to the part that it concerns: `roster`, `produce
 from __future__ import annotations
 
 import logging
+from collections.abc import Mapping
 
 from gvm_stream.broker import status
 from gvm_stream.broker.context import BrokerContext
+from gvm_stream.broker.costs.time_parts import TimeParts
 from gvm_stream.broker.dispatch.dispatcher import Dispatcher
 from gvm_stream.broker.history.problems import hopeless
 from gvm_stream.broker.history.record import SUPERSEDED
@@ -60,9 +62,11 @@ class Broker:
         before: Config | None = None,
         reward_code: str = "",
         identity: m.RunIdentity | None = None,
+        earlier_time: Mapping[str, float] | None = None,
     ) -> None:
         """Continue from `saved` if it holds anything. With None, no journal is kept. `before` is the configuration that
-        the run had until now; None means the same. `reward_code` is that of `RunFingerprints`.
+        the run had until now; None means the same. `reward_code` is that of `RunFingerprints`, and
+        `earlier_time` that of `read_parts`.
         With an `identity`, processes of other runs are refused. Raise StreamError if `saved` does not fit this run."""
         self.config, self.run = config, run
         self.dispatcher = Dispatcher(config, prompts, metrics, durable=saved is not None)
@@ -94,6 +98,7 @@ class Broker:
         """Size of the spool in bytes and number of turns that wait to be written; `broker.storage.writer` sets both."""
         self._stalls = Stalls(context.peers, context.crash_loops, config.stream)
         self._waiting, self._ticked_at = WaitClock(), now
+        self.time = TimeParts(self, now, earlier_time or {})
 
     def receive(self, identity: bytes, message: m.ToAllocator, now: float) -> None:
         """Take a message from the peer with this identity."""
@@ -150,6 +155,10 @@ class Broker:
 
     def advance(self, now: float) -> None:
         """Do whatever the state allows: hand out work and batches, or end the run."""
+        self._advance(now)
+        self.time.look(now)
+
+    def _advance(self, now: float) -> None:
         state = self.dispatcher.state
         self._take_reports(now)
         if self.stopping or self.learner.newest is None:
@@ -181,6 +190,7 @@ class Broker:
         peer.waiting_for = message.waiting_for
         if peer.role == "producer":
             self.producers.heartbeat(peer, message, now)
+            self.time.heartbeat(message)
         self.dispatcher.costs.observe_heartbeat(peer.key, message)
         working = peer.role == "learner" and not message.waiting_for
         if working:
@@ -219,4 +229,5 @@ class Broker:
         report["heldout_fitted"] = state.evaluation_size.prompts
         report["set_aside"] = len(state.unscorable.set_aside)
         report["rows_to_check"] = rows_to_check(state, self.prompts)
+        report["time"] = self.time.report(now)
         return report

@@ -15,6 +15,7 @@ import trio
 from gvm_stream.broker.broker import Broker
 from gvm_stream.broker.completions.rollout_log import RolloutLog
 from gvm_stream.broker.completions.tracking import CompletionTables
+from gvm_stream.broker.costs.time_parts import read_parts, save_parts
 from gvm_stream.broker.interpreter_settings import tune
 from gvm_stream.broker.peers.lobby import Lobby
 from gvm_stream.broker.resume.allowed_changes import SPOOL as SPOOL
@@ -30,6 +31,7 @@ from gvm_stream.broker.storage.spool import MemorySpool, Spool
 from gvm_stream.broker.storage.sqlite_spool import SqliteSpool
 from gvm_stream.common.files import write_atomically
 from gvm_stream.common.forks.client import fork_module
+from gvm_stream.common.processes import timeline
 from gvm_stream.common.processes.event_loop import run_process, set_on_signal
 from gvm_stream.common.processes.logs import PROGRESS_S
 from gvm_stream.common.processes.program import module_command
@@ -50,6 +52,7 @@ from gvm_stream.stream.protocol.authentication import listening
 from gvm_stream.stream.protocol.membership import open_run, record_ending
 from gvm_stream.stream.protocol.messages import Status
 from gvm_stream.stream.protocol.shared_config import shared_config_of
+from gvm_stream.stream.report.trace import write_trace
 from gvm_stream.tasks.data.progress import relay_progress
 from gvm_stream.tasks.data.prompt_store import describe, load_prompt_set, samples_heldout, save_prompt_set
 from gvm_stream.tasks.data.prompts import PromptSet
@@ -70,6 +73,7 @@ def main(
 ) -> None:
     """Run the allocator process. If it is `supervised`, it also stops when its standard input is closed."""
     tune()
+    timeline.switch(timeline.MAIN, "checks")
     run_process(partial(allocate, config, resume=resume, supervised=supervised, origins=origins, display=display))
 
 
@@ -106,6 +110,7 @@ async def allocate(
     ):
         with metrics.serve(config.metrics, health):
             identity, lobby = open_run(config), Lobby(socket)
+            timeline.switch(timeline.MAIN, "prepare the prompts")
             try:
                 prompts = await lobby.during(partial(prepare, config, folder))
             except (ConfigError, DataError) as error:
@@ -113,6 +118,7 @@ async def allocate(
                     record_ending(config, "refused", str(error))
                     lobby.refuse_all(f"its run could not begin: {error}")
                 raise
+            timeline.switch(timeline.MAIN, "open the state")
             metrics.watch_disk(folder)
             fingerprints = await lobby.during(partial(read_fingerprints, config, folder))
             spool = await trio.to_thread.run_sync(open_spool, config, folder)
@@ -128,6 +134,7 @@ async def allocate(
                     before=read_config(folder / "config.json"),
                     reward_code=fingerprints.reward_code,
                     identity=msgspec.structs.replace(identity, reward_code=fingerprints.reward_code),
+                    earlier_time=read_parts(folder),
                 )
                 # Written only after the broker has accepted it, so that a configuration that does not fit the run does
                 # not replace the one that does, and after the snapshot that no longer needs the one before.
@@ -139,6 +146,7 @@ async def allocate(
                     Resolved(config, origins).record(folder)
                 health.waiting_for = ""
                 report_working()
+                timeline.end(timeline.MAIN)
                 log.info("gvm-stream %s", own_version())
                 log.info("allocator listens on %s; run directory %s", config.stream.address, folder)
                 tracked = Tracked(folder, "allocator", msgspec.to_builtins(config))
@@ -149,6 +157,8 @@ async def allocate(
                         tables = CompletionTables(config, prompts, track)
                         nursery.start_soon(track_batches, broker, metrics, track, tables)
                         nursery.start_soon(keep_samples, broker, folder)
+                        if config.stream.spool:
+                            nursery.start_soon(keep_time_parts, broker, folder)
                         if display:
                             nursery.start_soon(show_progress, broker, display)
                         stop = trio.Event()
@@ -160,6 +170,7 @@ async def allocate(
             finally:
                 spool.close()
             content = broker.report(trio.current_time())
+            timeline.end("run")
             record_ending(config, content["outcome"], content["reason"])
             report = msgspec.json.format(msgspec.json.encode(content))
             try:
@@ -167,6 +178,8 @@ async def allocate(
             except OSError as error:
                 unwritten = f"{folder / 'report.json'} cannot be written: {error.strerror}"
                 raise StreamError(broker.failure or unwritten) from error
+            if config.metrics.timeline and not supervised:  # the supervisor waits for the other processes first
+                await trio.to_thread.run_sync(write_trace, folder)
             if display:
                 await trio.to_thread.run_sync(display.ended, folder)
             if content["outcome"] != "finished" and config.stream.spool and not supervised:
@@ -219,6 +232,19 @@ async def keep_samples(broker: Broker, folder: Path) -> None:
             raise
     except (OSError, StreamError) as error:
         log.warning("no more rollouts are kept for people to read: %s", error)
+
+
+async def keep_time_parts(broker: Broker, folder: Path) -> None:
+    """Once per heartbeat, and at the end, save the division of the run's time if it has changed."""
+    saved = broker.time.journaled
+    try:
+        while True:
+            await trio.sleep(broker.config.stream.heartbeat_s)
+            if saved != broker.time.journaled:
+                await trio.to_thread.run_sync(save_parts, folder, saved := broker.time.journaled)
+    except trio.Cancelled:
+        save_parts(folder, broker.time.journaled)
+        raise
 
 
 async def stop_with_stdin(stop: trio.Event) -> None:

@@ -11,6 +11,7 @@ import trio
 from gvm_stream.broker.broker import Broker
 from gvm_stream.broker.storage.spool import Spool
 from gvm_stream.broker.storage.writer import Writer
+from gvm_stream.common.processes import timeline
 from gvm_stream.errors import WireError
 from gvm_stream.stream.protocol.codec import decode_to_allocator, encode
 from gvm_stream.stream.protocol.image_server import ImageServer
@@ -21,6 +22,8 @@ from gvm_stream.tasks.images.store import IMAGES, ImageStore
 BATCH = 128
 """Greatest number of messages handled in a turn. With more, a rollout costs less time, but a learner waits longer for
 its answer."""
+SHOWN_TURN_S = 0.001
+"""Shortest turn in the timeline. Shorter ones would fill it."""
 
 
 async def serve(broker: Broker, socket: ZmqSocket, spool: Spool, stop: trio.Event) -> None:
@@ -52,9 +55,12 @@ async def receive_messages(
         now = trio.current_time()
         for identity, content in requests:
             handle(broker, identity, content, now, images)
+        count = len(requests)
         del requests  # otherwise they stay in memory until the next ones arrive
         broker.advance(now)
         writer.put()
+        if (seconds := trio.current_time() - now) >= SHOWN_TURN_S:
+            timeline.add(timeline.MAIN, "messages and decisions", seconds, messages=count)
         await writer.room()
 
 

@@ -11,8 +11,8 @@ import select
 import signal
 import socket
 import sys
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
@@ -229,9 +229,22 @@ def _logging(name: str, role: str, config: Config) -> AbstractContextManager[Non
     from gvm_stream.common.processes.logs import also_logging_to, set_up_logging
 
     set_up_logging(name or role, role, form=config.run.log_format)
-    stem = name if name.startswith(role) else f"{role}-{name or f'{socket.gethostname()}-{os.getpid()}'}"
-    path = Path(config.run.dir, "logs", f"{stem.replace('/', '-')}.log")
+    path = Path(config.run.dir, "logs", f"{_process_name(name, role).replace('/', '-')}.log")
     return also_logging_to(path, name or role, role, config.run.log_format)
+
+
+def _process_name(name: str, role: str) -> str:
+    return name if name.startswith(role) else f"{role}-{name or f'{socket.gethostname()}-{os.getpid()}'}"
+
+
+@contextmanager
+def _timeline(process: str, config: Config) -> Iterator[None]:
+    """Record the timeline of this process, if the configuration asks for it."""
+    from gvm_stream.common.processes import timeline
+
+    with timeline.recording(Path(config.run.dir), process) if config.metrics.timeline else nullcontext():
+        timeline.begin(timeline.MAIN, "imports")
+        yield
 
 
 def _run(options: argparse.Namespace, overrides: list[str]) -> int:
@@ -270,7 +283,7 @@ def _allocator(options: argparse.Namespace, overrides: list[str]) -> int:
 
     config, origins = _load(_joined(options, overrides), overrides, joins=options.resume)
     require_access(Path(config.run.dir) / "allocator", write=True)
-    with _logging("allocator", "allocator", config):
+    with _logging("allocator", "allocator", config), _timeline("allocator", config):
         if options.supervised:
             run_allocator(config, resume=options.resume, supervised=True)
         else:
@@ -324,10 +337,12 @@ def _learner(options: argparse.Namespace, overrides: list[str]) -> int:
             return launch(config, ranks, ["learner", f"--config={path}", *overrides, *resume])
         if not options.supervised and os.environ.get("RANK", "0") == "0":
             log_forecast(config)
-        from gvm_stream.learner.checkpoints.retention import limit_is_given
-        from gvm_stream.learner.main import main as run_learner
+        with _timeline(f"learner-{os.environ['RANK']}" if "RANK" in os.environ else "learner", config):
+            from gvm_stream.learner.checkpoints.retention import limit_is_given
+            from gvm_stream.learner.main import main as run_learner
 
-        return run_learner(config, resume=options.resume, membership=membership, limit_given=limit_is_given(origins))
+            given = limit_is_given(origins)
+            return run_learner(config, resume=options.resume, membership=membership, limit_given=given)
 
 
 def _producer(options: argparse.Namespace, overrides: list[str]) -> int:
@@ -344,9 +359,12 @@ def _producer(options: argparse.Namespace, overrides: list[str]) -> int:
 
         membership = Membership(config, "producer")
         require_model(config.model.source)
-        from gvm_stream.producers.main import main as run_producer
+        with _timeline(_process_name(options.name, "producer"), config):
+            from gvm_stream.common.processes import timeline
+            from gvm_stream.producers.main import main as run_producer
 
-        return run_producer(config, options.name, membership)
+            timeline.switch(timeline.MAIN, "join and prepare the engine")
+            return run_producer(config, options.name, membership)
 
 
 def _eval(options: argparse.Namespace, overrides: list[str]) -> int:

@@ -28,11 +28,14 @@ def _report(options: argparse.Namespace, overrides: list[str]) -> int:
         raise ConfigError(f"{overrides[0]} has no meaning here: the run is over")
     report, path = _newest_report(options.run), report_file(options.run)
     from gvm_stream.runner.display.report.page import render
+    from gvm_stream.stream.report.trace import write_trace
 
     out: Path = options.out or path.with_name(f"{path.name.removesuffix('.json')}.html")
     name = path.parent.resolve().name if path.name == REPORT else path.stem
     write_atomically(out, render(report, name, path.parent).encode())
     sys.stdout.write(plain(str(out)) + "\n")
+    if not options.out and (trace := write_trace(path.parent)):
+        sys.stdout.write(plain(str(trace)) + "\n")
     return 0
 
 

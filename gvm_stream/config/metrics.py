@@ -20,3 +20,6 @@ class MetricsSection(Section, frozen=True, kw_only=True, forbid_unknown_fields=T
     """Experiment trackers that also get the metrics of allocator and learner after every batch: tensorboard, wandb,
     trackio. Each needs the extra of its name. W&B follows your own mode (WANDB_MODE); without a login or a server it
     writes offline."""
+    timeline: bool = False
+    """Write `timeline.json` into the run directory: what every process did when, with the learner's kernels for three
+    batches. Perfetto opens it."""

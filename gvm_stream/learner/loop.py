@@ -13,6 +13,7 @@ import msgspec
 from cachetools.func import ttl_cache
 from transformers import PreTrainedModel
 
+from gvm_stream.common.processes import timeline
 from gvm_stream.common.processes.logs import Throttle, set_version
 from gvm_stream.common.processes.start_failures import report_working
 from gvm_stream.common.processes.system import return_freed_memory
@@ -29,6 +30,7 @@ from gvm_stream.learner.checkpoints.save_and_load import (
 from gvm_stream.learner.checkpoints.schedule import Checkpointing
 from gvm_stream.learner.distributed.ranks import Ranks
 from gvm_stream.learner.distributed.sharding import SharedFeed
+from gvm_stream.learner.kernel_trace import KernelTrace
 from gvm_stream.learner.model import load_and_shard
 from gvm_stream.learner.monitoring import export_batch, export_pace
 from gvm_stream.learner.publishing.publisher import Publisher
@@ -103,6 +105,7 @@ class Learner:
             self._version = max(self._version, checkpoint.version)
             log.info("continuing from %s", checkpoint.path)
         self._saving.begin(self._steps)
+        self._kernels = KernelTrace(self._step, config.learner.device, feed.busy, wanted=ranks.first)
         self._pace, self._folder_warning = Pace(time.monotonic()), ""
         metrics.at_scrape(partial(export_pace, metrics, self._pace))
         if ranks.first:
@@ -117,7 +120,8 @@ class Learner:
             self._publish()
         while self._step < self._steps:
             asked_at = time.monotonic()
-            with self._metrics.timing("gvm_learner_wait_seconds"):
+            self._kernels.before_batch(self._step, self._steps)  # as a wait, its time is no cost of training
+            with self._metrics.timing("gvm_learner_wait_seconds"), timeline.span(timeline.MAIN, "wait for a batch"):
                 batch = feed.batch(self._step)
             if batch is None:
                 if self._recover():
@@ -134,6 +138,8 @@ class Learner:
             elif self._saving.is_due_by_time(time.monotonic() - asked_at):
                 self._save(timed=True)
             self._trim_memory()
+        self._kernels.close()
+        timeline.begin(timeline.MAIN, "wait for the end")
         self._publisher.wait()
         while self._at_the_end:
             feed.wait_for_stop()
@@ -159,6 +165,7 @@ class Learner:
 
     def close(self) -> None:
         """Wait for files that are being written. The feed announces them, so it must be closed later."""
+        self._kernels.close()
         self._publisher.close()
         self._best.close()
         self._saver.close()
@@ -210,7 +217,8 @@ class Learner:
             self._trainer.forget_rewards()
             self._history.clear()
         self._expected = min(self._steps, batch.steps or self._steps)
-        result = self._trainer.train(batch.step, batch.groups, self._working, self._expected)
+        with timeline.span(timeline.MAIN, "train", batch=batch.step + 1):
+            result = self._trainer.train(batch.step, batch.groups, self._working, self._expected)
         report_working()
         self._step += 1
         self._history.append(result.stats)
@@ -247,6 +255,7 @@ class Learner:
     def _at_the_end(self) -> bool:
         return self._step == self._steps
 
+    @timeline.span(timeline.MAIN, "publish weights")
     def _publish(self, groups: Sequence[TrainGroup] = ()) -> None:
         """The last version is only evaluated, so it has the average of the weights if there is one."""
         started = time.monotonic()
@@ -256,6 +265,7 @@ class Learner:
             self._publisher.publish(self._version, self._step, copy=self._saving.copies, groups=groups)
         self._metrics.observe("gvm_publish_seconds", time.monotonic() - started)
 
+    @timeline.span(timeline.MAIN, "checkpoint")
     def _save(self, *, timed: bool = False) -> None:
         self._saving.save(self._step, self._version, self._publisher, timed=timed, last=self._at_the_end)
 

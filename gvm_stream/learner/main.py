@@ -16,6 +16,7 @@ import torch
 from transformers import PreTrainedModel
 from transformers.utils.logging import disable_progress_bar
 
+from gvm_stream.common.processes import timeline
 from gvm_stream.common.processes.start_failures import failure_of
 from gvm_stream.common.processes.system import keep_freed_memory
 from gvm_stream.config import Config
@@ -66,6 +67,7 @@ def main(config: Config, *, resume: bool, membership: Membership | None = None, 
     """Run the learner, or one rank under torchrun, and return its exit status: 0 if the run is over, and `INTERRUPTED`
     if a signal has ended only the learner. Raise GvmStreamError if anything else ends it. `limit_given` is
     `retention.limit_is_given`."""
+    timeline.switch(timeline.MAIN, "join")
     disable_progress_bar()
     config = on_own_device(config)
     resume |= os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
@@ -118,6 +120,7 @@ def main(config: Config, *, resume: bool, membership: Membership | None = None, 
                 if notice := retention_notice(config, given=limit_given):
                     level = logging.WARNING if notice.startswith("warning: ") else logging.INFO
                     log.log(level, "%s", notice.removeprefix("warning: "))
+            timeline.switch(timeline.MAIN, "set up")
             with shared.busy():
                 config, warnings = checked or check_fast_paths(config, ranks)
                 learner = Learner(
@@ -134,6 +137,7 @@ def main(config: Config, *, resume: bool, membership: Membership | None = None, 
                     limit_given=limit_given,
                 )
             health.waiting_for = ""
+            timeline.end(timeline.MAIN)
             with closing(learner):
                 learner.run()
         except Exception as error:
@@ -155,8 +159,10 @@ def _join_and_load(
     with ThreadPoolExecutor(1, "join") as thread:
         joined = thread.submit(feed.join)
         with feed.busy(), suppress(GvmStreamError):
-            checked = check_fast_paths(config, ranks)
-            model = load_and_shard(config.model.source, checked.config, ranks)
+            with timeline.span(timeline.MAIN, "check the fast paths"):
+                checked = check_fast_paths(config, ranks)
+            with timeline.span(timeline.MAIN, "load the model"):
+                model = load_and_shard(config.model.source, checked.config, ranks)
     return joined.result(), checked, model
 
 

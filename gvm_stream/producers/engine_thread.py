@@ -20,6 +20,7 @@ from pathlib import Path
 import numpy as np
 import trio
 
+from gvm_stream.common.processes import timeline
 from gvm_stream.errors import WeightsError
 from gvm_stream.producers.engine_time import EngineTimer
 from gvm_stream.producers.engines.base import Completion, Engine, EngineLoad, Request
@@ -108,6 +109,8 @@ class EngineThread:
         self._lock = threading.Lock()
         """Guards both sets."""
         self._counted = self._seen_activity = 0
+        self._stretch_steps = self._stretch_tokens = 0
+        """Number of steps in the timeline's open span, and of the tokens that were generated before it."""
 
     @property
     def activity(self) -> int:
@@ -140,7 +143,8 @@ class EngineThread:
 
     def run(self, make_engine: Callable[[], Engine], ready: Callable[[], None]) -> None:
         """Create the engine and serve it until `close` is called. This is the body of the thread."""
-        engine = self._engine = make_engine()
+        with timeline.span("engine", "start the engine"):
+            engine = self._engine = make_engine()
         ready()
         try:
             self._serve(engine)
@@ -159,6 +163,7 @@ class EngineThread:
         while True:
             idle = not engine.has_work()
             if idle:
+                self._end_stretch()
                 self._hand_over.flush()
                 self.progress, self.load, self.time = {}, engine.load(), self._timer.totals()
             while idle or not self._commands.empty():
@@ -177,6 +182,7 @@ class EngineThread:
             if now - updated_at > PROGRESS_INTERVAL_S:
                 self.progress, self.load, updated_at = engine.progress(), engine.load(), now
                 self.time = self._timer.totals()
+                self._end_stretch()
                 advanced: set[int] = getattr(engine, "advancing", set)()
                 with self._lock:
                     self._advanced.update(advanced)
@@ -187,6 +193,11 @@ class EngineThread:
     def _step(self, engine: Engine) -> list[Completion]:
         started, prefilled, generated = time.monotonic(), _prefilled(engine), engine.generated_tokens
         shared = _shared(engine)
+        if self._stretch_steps:
+            self._stretch_steps += 1
+        elif engine.has_work():
+            self._stretch_steps, self._stretch_tokens = 1, self.generated_tokens
+            timeline.begin("engine", "generate", rollouts=len(self._open))
         ended = engine.step()
         self._timer.step(
             time.monotonic() - started,
@@ -197,19 +208,29 @@ class EngineThread:
         )
         return ended
 
+    def _end_stretch(self) -> None:
+        """End the span of the last steps. One for each step would fill the timeline."""
+        if self._stretch_steps:
+            timeline.end("engine", steps=self._stretch_steps, tokens=self.generated_tokens - self._stretch_tokens)
+            self._stretch_steps = 0
+
     def _load(self, path: Path, version: int, canary: Canary | None, engine: Engine) -> None:
         started, self._asked = time.monotonic(), False
+        self._end_stretch()
         try:
-            engine.load_weights(path, version)
+            with timeline.span("engine", "load weights", version=version):
+                engine.load_weights(path, version)
         except WeightsError as error:
             self._emit(WeightsFailed(version, str(error)))
             return
         first = self._test is not None
         if self._test:
             self.testing = True
-            self._test(engine, path)
+            with timeline.span("engine", "self-test"):
+                self._test(engine, path)
             self._test, self._tested, self.testing = None, engine.generated_tokens, False
-        difference = difference_from(canary, engine)  # after the test, which may load other weights for a while
+        with timeline.span("engine", "canary"):
+            difference = difference_from(canary, engine)  # after the test, which may load other weights for a while
         if not first:
             self._timer.update(time.monotonic() - started)
         self._emit(WeightsLoaded(version, time.monotonic() - started, difference))

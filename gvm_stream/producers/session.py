@@ -17,6 +17,7 @@ import trio
 from msgspec.structs import replace
 
 from gvm_stream.allocator.types import Cancelled, Failed
+from gvm_stream.common.processes import timeline
 from gvm_stream.common.processes.logs import Throttle
 from gvm_stream.config import Config
 from gvm_stream.config.sampling import Sampling
@@ -113,6 +114,7 @@ class Session:
     async def run(self, leave: trio.Event) -> str:
         """Work until the allocator stops the run or `leave` is set, and return the reason. By then all work has been
         returned and the allocator has got a `Goodbye`, unless an error ends the session."""
+        timeline.end(timeline.MAIN)  # of the start
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._read_engine, nursery)
             nursery.start_soon(self._updates.run)

@@ -8,6 +8,7 @@ import trio
 
 from gvm_stream.allocator.statistics.grad_norm_proxy import grad_sq_norm_proxy
 from gvm_stream.allocator.types import Scored, Unscorable
+from gvm_stream.common.processes import timeline
 from gvm_stream.common.processes.start_failures import report_working
 from gvm_stream.config import Config
 from gvm_stream.producers.delivery import Delivery
@@ -96,6 +97,8 @@ class Verdicts:
         self.release(self._holds.ids)
 
     def _begin(self, finished: Sequence[Ended]) -> tuple[float, list[VerifyItem]]:
+        if finished and not self.pending:
+            timeline.begin("verifier", "verdicts")
         self.pending.update(((pair[0].id, pair[0].attempt), pair) for pair in finished)
         return trio.current_time(), [done.item(request.judged, self._decode) for request, done in finished]
 
@@ -117,6 +120,8 @@ class Verdicts:
             self.pending.pop((request.id, request.attempt), None)
             if verdicts:
                 self._metrics.observe("gvm_verify_seconds", self._clock.since(started))
+        if not self.pending:
+            timeline.end("verifier")
         if verdicts:
             self.report(finished, verdicts)
         else:

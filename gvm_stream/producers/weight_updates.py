@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
+from gvm_stream.common.processes import timeline
 from gvm_stream.common.processes.logs import set_version
 from gvm_stream.config import Config
 from gvm_stream.errors import ModelError, WeightsError, WeightsGone
@@ -97,7 +98,8 @@ class WeightUpdates:
                 await self._wait_for_change()
                 continue
             self._again, self.loading_since = False, trio.current_time()
-            problem = await self._load(wanted)
+            with timeline.span(timeline.MAIN, "update weights", version=wanted.version):
+                problem = await self._load(wanted)
             self.loading_since = -math.inf
             if not problem:
                 failures = 0

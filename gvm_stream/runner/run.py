@@ -57,6 +57,7 @@ from gvm_stream.runner.gpus.placement import (
 from gvm_stream.runner.preflight import preflight
 from gvm_stream.runner.supervisor import Supervisor
 from gvm_stream.stream.protocol.sockets import bind_router
+from gvm_stream.stream.report.trace import write_trace
 from gvm_stream.stream.sizing.weights_folder import delete_published
 from gvm_stream.verify.code.confinement import require_sandbox
 
@@ -190,6 +191,8 @@ def supervise(
         )
         trio.run(supervisor.run, embedded)
     delete_published(config)
+    if config.metrics.timeline:
+        write_trace(folder)
     if not supervisor.interrupted:
         progress.check()
     report_path = folder / "report.json"

@@ -7,6 +7,7 @@ from pathlib import Path
 import msgspec
 
 from gvm_stream.broker.broker import Broker
+from gvm_stream.broker.costs.time_parts import read_parts
 from gvm_stream.broker.resume.allowed_changes import SPOOL, read_config
 from gvm_stream.broker.storage.sqlite_spool import read_copy
 from gvm_stream.stream.metrics import Metrics
@@ -20,7 +21,10 @@ def spool_report(folder: Path) -> RunReport | None:
     if config is None or not (folder / SPOOL).exists():
         return None
     prompts, saved = load_prompt_set(folder / "prompts.msgpack"), read_copy(folder / SPOOL)
-    broker = Broker(config, {}, prompts, Metrics("allocator"), run=folder.name, now=0.0, saved=saved)
+    parts = read_parts(folder)
+    broker = Broker(
+        config, {}, prompts, Metrics("allocator"), run=folder.name, now=0.0, saved=saved, earlier_time=parts
+    )
     record = broker.dispatcher.state.record
     record.restarts = max(0, record.restarts - 1)  # reading it is none
     broker.stop("it was killed, or is still running", 0.0)

@@ -17,6 +17,7 @@ from gvm_stream.config.recommended import departure
 from gvm_stream.errors import plain
 from gvm_stream.learner.checkpoints.best_model import best_state
 from gvm_stream.runner.display import allocation, terminal
+from gvm_stream.runner.display.time_parts import time_parts
 from gvm_stream.runner.display.warnings import run_warnings
 from gvm_stream.stream.report.heldout_scores import (
     change_in_words,
@@ -27,6 +28,7 @@ from gvm_stream.stream.report.heldout_scores import (
     valid_evaluations,
 )
 from gvm_stream.stream.report.schema import EvaluationReport, RunReport
+from gvm_stream.stream.report.trace import TRACE
 
 Rows = Iterator[tuple[str, str]]
 LABEL_WIDTH = 19
@@ -122,6 +124,8 @@ def _training(report: RunReport) -> Rows:
     if peak and report["config"].get("learner", {}).get("lr") == "auto":
         text += f"; measured learning rate {peak:.2g} at its peak"
     yield "training", text
+    if parts := time_parts(report):
+        yield "time", ", ".join(f"{part} {share:.0%}" for part, _, share in parts)
     if (judge := report.get("judge")) and judge["calls"]:
         yield "judge", f"{judge['calls']:,} calls, {judge['tokens']:,} tokens"
     outcome, reason = report["outcome"], report["reason"]
@@ -138,6 +142,8 @@ def _files(report: RunReport, folder: Path, resume: str) -> Rows:
         yield from _best_model(report, folder / "checkpoints" / "best")
     page = folder / "report.html"
     yield "report", str(page) if os.path.exists(page) else f"gvm-stream report {folder}"
+    if report["config"].get("metrics", {}).get("timeline") and os.path.exists(folder / TRACE):
+        yield "timeline", str(folder / TRACE)
     if resume and report["outcome"] != "finished":
         yield "continue with", resume
 

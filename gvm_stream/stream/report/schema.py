@@ -393,6 +393,28 @@ class CostsReport(TypedDict):
     """Working time of `generation`, `verification` and `training` for a batch."""
 
 
+class TimeReport(TypedDict):
+    """Seconds of the run, by [what held it up](operating.md#where-the-time-goes). They add up to its `seconds`."""
+
+    start: float
+    """Until the learner and an engine have their weights, also after a resume."""
+    evaluations: float
+    """The learner has no batch, and an evaluation runs."""
+    sampling: float
+    """The learner has no batch, and engines generate or episodes run."""
+    verdicts: float
+    """The learner has no batch, and producers only wait for verdicts. It is sampled once a heartbeat."""
+    training: float
+    """The learner trains and measures, whatever producers do meanwhile."""
+    weights: float
+    """The learner publishes weights or saves a checkpoint; or it has no batch, and all engines wait for new weights."""
+    waiting: float
+    """The rest: a batch's way to the learner, a dead process, a reward that is down, and the goodbyes."""
+
+
+TIME_PARTS = tuple(TimeReport.__annotations__)
+
+
 class RunReport(TypedDict):
     """The content of `report.json`. A pair has the figure before training and after the last batch."""
 
@@ -488,6 +510,8 @@ class RunReport(TypedDict):
     """The same for programs; null if there is none, or if it only concerns the settings of the reward."""
     seconds: float
     """Duration of the run, over all resumptions."""
+    time: NotRequired[TimeReport]
+    """Division of `seconds` into seven parts."""
     tokens_per_second: float | None
     """Generated tokens divided by `seconds`."""
     mean_lag: float | None

@@ -34,6 +34,7 @@ from gvm_stream.runner.display.report.template import fill
 from gvm_stream.runner.display.report.thumbnails import thumbnail
 from gvm_stream.runner.display.report.variance import variance_charts, variance_verdicts
 from gvm_stream.runner.display.terminal import count, duration
+from gvm_stream.runner.display.time_parts import time_parts
 from gvm_stream.stream.report.heldout_scores import measure_of
 from gvm_stream.stream.report.schema import RunReport
 
@@ -77,6 +78,7 @@ def render(report: RunReport, name: str, run: Path | None = None) -> str:
             ],
             training_charts=curves.training_curves(report),
             bottleneck=bottleneck(report),
+            time_parts=time_parts(report),
             speed_figures=list(_speed(report)),
             speed_charts=curves.speed_curves(report),
             faults=_faults(report),
