@@ -8,7 +8,7 @@ import shutil
 import signal
 import sys
 from collections.abc import Mapping, Sequence
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -29,6 +29,7 @@ from gvm_stream.broker.resume.allowed_changes import (
     unfinished_notice,
 )
 from gvm_stream.common.files import INPUTS, numbered_folders, require_access, write_atomically
+from gvm_stream.common.processes import timeline
 from gvm_stream.common.user_code import require_variables, with_secrets
 from gvm_stream.config import Config, StreamSection
 from gvm_stream.config.credentials import OWN_OPTIONS, require_no_secrets
@@ -175,6 +176,7 @@ def supervise(
     if notes:
         _append_notes(folder / "logs" / "train.log", notes)
     with (
+        timeline.recording(folder, "supervisor") if config.metrics.timeline else nullcontext(),
         _fork_server(config) as server,
         Progress(config, folder, plain=plain, extra=extra) as progress,
     ):

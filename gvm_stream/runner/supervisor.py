@@ -20,6 +20,7 @@ import trio
 
 from gvm_stream.common.forks.client import wait_for_imports
 from gvm_stream.common.forks.request import NOT_WITH_VLLM, OFF, VARIABLE, off
+from gvm_stream.common.processes import timeline
 from gvm_stream.common.processes.event_loop import leaf_error, set_on_signal
 from gvm_stream.config import Config
 from gvm_stream.errors import INTERRUPTED, ConfigError, GvmStreamError, plain
@@ -127,7 +128,8 @@ class Supervisor:
         return Child(name, [*arguments, *placement.overrides], log_path, environment)
 
     async def _start_after_imports(self, child: Child) -> None:
-        await trio.to_thread.run_sync(wait_for_imports, child.environment[VARIABLE], abandon_on_cancel=True)
+        with timeline.span(child.name, "wait for the imports of the fork server"):
+            await trio.to_thread.run_sync(wait_for_imports, child.environment[VARIABLE], abandon_on_cancel=True)
         if not self._stopping:
             child.start()
 

@@ -76,7 +76,8 @@ def test_there_is_a_shipped_file() -> None:
         ),
         (
             minimal(metrics={"qqqqqqqqqqqqqq": 1}),
-            'unknown key "metrics.qqqqqqqqqqqqqq" in a.toml; there are metrics.host, metrics.port, metrics.trackers',
+            'unknown key "metrics.qqqqqqqqqqqqqq" in a.toml; there are metrics.host, metrics.port, metrics.trackers, '
+            "metrics.timeline",
         ),
     ],
 )

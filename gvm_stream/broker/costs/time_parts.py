@@ -28,6 +28,8 @@ FILE = Path("allocator") / "time.json"
 """Path of the saved parts within the run directory."""
 LEARNER = "learner"
 """The part of the time in which the learner has a batch, until its result divides it."""
+MAX_LATE_S = 0.5
+"""Longest delay of a result that later batches make up for. A batch that began before a restart seems far shorter."""
 
 
 class TimeParts:
@@ -37,6 +39,8 @@ class TimeParts:
         self._seconds = _fitted(earlier, self._state.seconds, self._state.record.steps) | {LEARNER: 0.0}
         self._part, self._looked_at, self._has_begun = "start", now, False
         self._batches, self._batch_began_at = len(self._state.record.steps), now
+        self._late_s = 0.0
+        """Time by which results were late, which has been taken for that of weights and is owed by later batches."""
         self._complete = -1
         """The last batch that is known to be complete."""
         self._verdicts_s = 0.0
@@ -83,7 +87,8 @@ class TimeParts:
         seconds = self._seconds
         left, seconds[LEARNER] = seconds[LEARNER], 0.0
         if stats:
-            other = now - self._batch_began_at - stats.seconds - stats.wait_seconds
+            other = now - self._batch_began_at - stats.seconds - stats.wait_seconds - self._late_s
+            self._late_s = min(-other, MAX_LATE_S) if other < 0 else 0.0
             for part, measured in (("training", stats.seconds), ("weights", other)):
                 taken = min(measured, left) if measured > 0 else 0.0
                 seconds[part] += taken

@@ -35,7 +35,7 @@ class Mark(msgspec.Struct, array_like=True):
     track: str
     name: str
     """Name of the span that begins; empty at the end of the track's innermost one."""
-    figures: dict[str, float]
+    figures: dict[str, int]
 
 
 class _Recorder:
@@ -55,7 +55,7 @@ class _Recorder:
             return
         self.stem, self._offset_s = stem, time.time() - time.monotonic()
 
-    def write(self, track: str, name: str, figures: dict[str, float], ago_s: float = 0.0) -> None:
+    def write(self, track: str, name: str, figures: dict[str, int], ago_s: float = 0.0) -> None:
         mark = Mark(round(1e6 * (time.monotonic() - ago_s + self._offset_s)), track, name, figures)
         try:
             with self._lock:
@@ -91,24 +91,24 @@ def kernels_file() -> Path | None:
     return Path(f"{_recorder.stem}{KERNELS}") if _recorder.stem else None
 
 
-def begin(track: str, name: str, **figures: float) -> None:
+def begin(track: str, name: str, **figures: int) -> None:
     if _recorder.file:
         _recorder.write(track, name, figures)
 
 
-def end(track: str, **figures: float) -> None:
+def end(track: str, **figures: int) -> None:
     """End the innermost span of the track, if it has one."""
     if _recorder.file:
         _recorder.write(track, "", figures)
 
 
-def switch(track: str, name: str, **figures: float) -> None:
+def switch(track: str, name: str, **figures: int) -> None:
     """Begin a span in place of the track's innermost one."""
     end(track)
     begin(track, name, **figures)
 
 
-def add(track: str, name: str, seconds: float, **figures: float) -> None:
+def add(track: str, name: str, seconds: float, **figures: int) -> None:
     """Record a span that has just ended."""
     if _recorder.file:
         _recorder.write(track, name, figures, seconds)
@@ -116,7 +116,7 @@ def add(track: str, name: str, seconds: float, **figures: float) -> None:
 
 
 @contextmanager
-def span(track: str, name: str, **figures: float) -> Iterator[None]:
+def span(track: str, name: str, **figures: int) -> Iterator[None]:
     """Record a block, or as a decorator every call of a function that is not async."""
     begin(track, name, **figures)
     try:

@@ -93,7 +93,7 @@ def _events(file: Path, marks: list[Mark], pid: int, origin_us: int) -> Iterator
         yield {"ph": "M", "name": "thread_name", "pid": pid, "tid": tid, "args": {"name": track}}
 
 
-def _spans(marks: list[Mark]) -> Iterator[tuple[Mark, int, dict[str, float]]]:
+def _spans(marks: list[Mark]) -> Iterator[tuple[Mark, int, dict[str, int]]]:
     """Yield beginning, time of the end and figures of each span. Unfinished ones end with the last mark."""
     begun: defaultdict[str, list[Mark]] = defaultdict(list)
     for mark in marks:
