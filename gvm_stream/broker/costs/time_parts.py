@@ -28,8 +28,6 @@ FILE = Path("allocator") / "time.json"
 """Path of the saved parts within the run directory."""
 LEARNER = "learner"
 """The part of the time in which the learner has a batch, until its result divides it."""
-MAX_LATE_S = 0.5
-"""Longest delay of a result that later batches make up for. A batch that began before a restart seems far shorter."""
 
 
 class TimeParts:
@@ -39,8 +37,8 @@ class TimeParts:
         self._seconds = _fitted(earlier, self._state.seconds, self._state.record.steps) | {LEARNER: 0.0}
         self._part, self._looked_at, self._has_begun = "start", now, False
         self._batches, self._batch_began_at = len(self._state.record.steps), now
-        self._late_s = 0.0
-        """Time by which results were late, which has been taken for that of weights and is owed by later batches."""
+        self._weights_s = 0.0
+        """The last batch's time of weights. If its result was merely late, the next seems early, and takes it back."""
         self._complete = -1
         """The last batch that is known to be complete."""
         self._verdicts_s = 0.0
@@ -86,14 +84,15 @@ class TimeParts:
         weights. The rest is the way of the batch and of its result, or was lost with a learner."""
         seconds = self._seconds
         left, seconds[LEARNER] = seconds[LEARNER], 0.0
-        if stats:
-            other = now - self._batch_began_at - stats.seconds - stats.wait_seconds - self._late_s
-            self._late_s = min(-other, MAX_LATE_S) if other < 0 else 0.0
-            for part, measured in (("training", stats.seconds), ("weights", other)):
-                taken = min(measured, left) if measured > 0 else 0.0
-                seconds[part] += taken
-                left -= taken
-        seconds["waiting"] += left
+        training = weights = 0.0
+        if stats and stats.seconds >= 0 and stats.wait_seconds >= 0:
+            training = min(stats.seconds, left)
+            other = now - self._batch_began_at - stats.seconds - stats.wait_seconds
+            weights = max(min(other, left - training), -self._weights_s)
+        seconds["training"] += training
+        seconds["weights"] += weights
+        seconds["waiting"] += left - training - weights
+        self._weights_s = max(weights, 0.0)
         self._batch_began_at = now
 
     def _holding_up(self, *, learner_works: bool) -> str:

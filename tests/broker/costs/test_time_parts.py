@@ -60,6 +60,22 @@ def test_the_figures_of_a_batch_divide_the_learners_time_and_sampling_beside_it_
     assert gained(stage, before) == {"training": 5, "weights": 2, "waiting": 1}
 
 
+def test_a_result_that_was_late_does_not_count_as_weights() -> None:
+    stage, learner, _ = holding_its_first_batch(max_lag=1)
+    stage.play()
+    before = parts(stage)
+    stage.wait(4)
+    held = before["training"] + 4
+    learner.say(result(learner, seconds=held - 3, wait_seconds=sum(before.values()) - before["training"]))
+    learner.say(m.BatchRequest(step=1))
+    learner.from_allocator.clear()
+    stage.deliver()
+    assert parts(stage)["weights"] == 3
+    learner.say(result(learner, seconds=0.0, wait_seconds=3.0))
+    stage.deliver()
+    assert (parts(stage).get("weights"), parts(stage)["waiting"]) == (None, 3)
+
+
 def test_weights_count_until_they_are_published_and_loaded() -> None:
     stage, learner, producer = holding_its_first_batch()
     learner.say(result(learner))
