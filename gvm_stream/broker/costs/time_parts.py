@@ -142,7 +142,10 @@ def read_parts(run: Path) -> dict[str, float]:
 
 def save_parts(run: Path, parts: Mapping[str, float]) -> None:
     """Save the parts if that is possible. It does not wait for the disk, which the journal needs."""
-    with suppress(OSError):
-        temporary = (run / FILE).with_suffix(".tmp")
+    temporary = (run / FILE).with_suffix(".tmp")
+    try:
         temporary.write_bytes(msgspec.json.encode(parts))
         temporary.replace(run / FILE)
+    except OSError:
+        with suppress(OSError):
+            temporary.unlink()
