@@ -10,6 +10,7 @@ from pathlib import Path
 
 import trio
 
+from gvm_stream.common.processes import timeline
 from gvm_stream.common.processes.logs import set_version
 from gvm_stream.config import Config
 from gvm_stream.errors import ModelError, WeightsError, WeightsGone
@@ -108,7 +109,8 @@ class WeightUpdates:
                 await self._wait_for_change()
                 continue
             self._again, self.loading_since = False, trio.current_time()
-            problem = await self._load_or_ask_for_file(wanted)
+            with timeline.span(timeline.MAIN, "update weights", version=wanted.version):
+                problem = await self._load_or_ask_for_file(wanted)
             self.loading_since = -math.inf
             if problem is None:
                 self._again = True

@@ -90,6 +90,8 @@ class Shape(NamedTuple):
     """The 4-bit format in which the checkpoint has them, if any."""
     head_size: int = 0
     """Size of the largest attention head; 0 if it is not known."""
+    packs: bool = False
+    """Whether a pass has no shapes but those of its prefix tree, so that the layers are compiled once."""
 
 
 class LearnerMemory(NamedTuple):
@@ -118,6 +120,7 @@ def shape_of(path: str, key: str = "model.path") -> Shape:
     """Return the shape of the model at `path` (a checkpoint folder or hub name), without loading its weights. Raise
     ModelError if it cannot be loaded, with the configuration key that names it."""
     from gvm_stream.models.loading import load_skeleton  # imports torch
+    from gvm_stream.models.prefix_sharing import sharing_problem
     from gvm_stream.models.quantized_layers import quantizable_layers
 
     model = load_skeleton(path, key)
@@ -143,6 +146,7 @@ def shape_of(path: str, key: str = "model.path") -> Shape:
         quantizable=sum(layer.get_parameter("weight").numel() for layer in quantizable_layers(model)),
         quantization=stored_quantization(path, key),
         head_size=head,
+        packs=experts == 1 and not sharing_problem(model) and attention_kernel(text) == "sdpa",
     )
 
 
