@@ -75,7 +75,7 @@ async def producer(config):
         async for event in events:
             await updates.take(event)
 
-    sizes = {"slots": 2, "max_length": 80, "end_tokens": [1], "kv_policy": "keep", "seed": 0}
+    sizes = {"slots": 2, "max_length": 64, "end_tokens": [1], "kv_policy": "keep", "seed": 0}
     make = partial(TransformersEngine, config.model.source, dtype="float32", device="cpu", **sizes)
     sending, events = trio.open_memory_channel(math.inf)
     source = AnnouncedFile(WeightsSource(config.stream, "test"), self_test=True)
