@@ -242,6 +242,7 @@ def tracked(config: Config, size: int, *, tree: bool = False) -> dict[str, int]:
             passes.planner = PassPlanner.on("cuda", config.learner.micro_batch_tokens, size, TreeCosts.of(net, "cuda"))
             assert passes.planner.shares(rows)
         kept = [t for one in filter(None, (net, passes.reference)) for t in one.parameters()]
+        kept += (training.rounded_weights() or {}).values()
         kept += [t.quant_state.absmax for t in kept if is_quantized(t)]
         kept += [t for t in torch.utils._pytree.tree_leaves(training.state_dict()) if isinstance(t, torch.Tensor)]
 
@@ -254,7 +255,8 @@ def tracked(config: Config, size: int, *, tree: bool = False) -> dict[str, int]:
 
         def step() -> None:
             (packed,) = passes.prepare([[forward_backward.Part(rows, 1.0, 0, False)]], lambda: None)
-            passes.accumulate(packed, None, GradientFilter(None), 0, lambda: None)
+            with passes.rounded.in_use():
+                passes.accumulate(packed, None, GradientFilter(None), 0, lambda: None)
             if measures_in_float32(config):
                 update_kl.UpdateKl(config, net, ranks, passes.pack_rows(probe), lambda: None)
             training._optimizers.step(1.0)
@@ -263,7 +265,8 @@ def tracked(config: Config, size: int, *, tree: bool = False) -> dict[str, int]:
         if size > 1:
             step()  # the first time, DTensor finds the shapes of results with tensors of full size
         publishing = publisher.Publisher(config, Path(), net, None, ranks)
-        return {"training": peak(step), "publishing": peak(lambda: publishing.publish(0, 0))}
+        publish = partial(publishing.publish, 0, 0, rounded=training.rounded_weights())
+        return {"training": peak(step), "publishing": peak(publish)}
 
 
 def compare(case: Case, layers: int = 0) -> dict[str, dict[str, float]]:

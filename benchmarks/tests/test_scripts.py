@@ -7,7 +7,7 @@ import json
 import pytest
 import torch
 
-from benchmarks.gpu import learner
+from benchmarks.gpu import learner, operations
 from benchmarks.speed import resume
 
 
@@ -31,6 +31,12 @@ def test_the_benchmark_of_a_resume_runs(monkeypatch: pytest.MonkeyPatch, capsys:
     resume.main()
     (run,) = json.loads(capsys.readouterr().out)["runs"]
     assert (run["prompts"], run["snapshots"] > 0) == (200, True)
+
+
+def test_a_batch_on_a_gpu_has_few_operations_outside_its_passes() -> None:
+    counts = operations.count()
+    assert counts["rounding"] == operations.STEPS
+    assert sum(counts.values()) - counts["one pass of the layers"] <= operations.GOAL
 
 
 def test_floating_point_operations_by_hand() -> None:

@@ -172,7 +172,8 @@ class LearnerSection(msgspec.Struct, frozen=True, dict=True, kw_only=True, forbi
     prefix_trees: bool = True
     """Compute the shared prefixes of responses once, where that is faster."""
     compile: bool = False
-    """Compile the decoder layers with torch.compile. It needs a compiler, and starts slowly."""
+    """Compile the decoder layers with torch.compile. It needs a compiler, and starts slowly. `init` and `train`
+    choose it for long runs on a GPU."""
     offload_activations: bool = False
     """Keep the inputs of the layers in main memory. It needs gradient_checkpointing."""
     offload_state: bool = False

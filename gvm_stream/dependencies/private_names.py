@@ -7,6 +7,7 @@ uses another.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from functools import cache
 from importlib import import_module
 from inspect import getattr_static
 from typing import Any
@@ -20,6 +21,8 @@ NAMES = {
     "native bfloat16": "torch:ops.mkldnn._is_mkldnn_bf16_supported",
     "flash attention, forward": "torch:ops.aten._flash_attention_forward",
     "flash attention, backward": "torch:ops.aten._flash_attention_backward",
+    "gradient hooks": "torch:Tensor._backward_hooks",
+    "accumulation hooks": "torch:Tensor._post_accumulate_grad_hooks",
     "attention kernel": "transformers:PreTrainedConfig._attn_implementation",
 }
 """Paths of the form `module:name`, by what they are. The functions below are the only way to them."""
@@ -114,6 +117,16 @@ def flash_attention(direction: str) -> Any:  # noqa: ANN401
     """Return torch's kernel for the "forward" or the "backward" pass. Its public function keeps the keys and values
     that it is given."""
     return find(NAMES[f"flash attention, {direction}"])
+
+
+def has_hooks(tensor: object) -> bool:
+    """Return whether a hook is registered for the gradient of a tensor."""
+    return any(slot.__get__(tensor) for slot in _hook_slots())
+
+
+@cache
+def _hook_slots() -> list[Any]:
+    return [find(NAMES["gradient hooks"]), find(NAMES["accumulation hooks"])]
 
 
 def attention_kernel(config: object) -> str:

@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
 from transformers import PreTrainedModel
 
+from gvm_stream.dependencies.private_names import has_hooks
 from gvm_stream.learner.precision.mirrored_shards import mirror_for_good, mirrored_shards
 from gvm_stream.models import switches
 from gvm_stream.models.adapters import has_adapter, iter_weights
@@ -41,7 +42,7 @@ class RoundedWeights:
             for name, master in module.named_parameters(recurse=False, remove_duplicate=False)
             if master in self._copies
         ]
-        self._round: Callable[[], None] = lambda: None
+        self._round: Callable[[], None] | None = None
         self._addresses: list[int] = []
         self._is_current = False
 
@@ -79,8 +80,8 @@ class RoundedWeights:
     def _update(self) -> None:
         if self._is_current or not self._copies:
             return
-        addresses = [master.data_ptr() for master in self._copies]
-        if addresses != self._addresses:  # some optimisers replace the data of a parameter
+        addresses = [master.data_ptr() for master in self._copies if is_fused(master.device)]
+        if not self._round or addresses != self._addresses:  # some optimisers replace the data of a parameter
             self._round, self._addresses = rounding([*self._copies], [*self._copies.values()]), addresses
         self._round()
         self._is_current = True
@@ -121,7 +122,9 @@ def _unsharded_masters(model: PreTrainedModel, dtype: str) -> list[nn.Parameter]
 def _pass_gradient_on(master: Tensor, copy: Tensor) -> None:
     gradient, copy.grad = copy.grad, None  # first, so that nothing is left of a pass that runs out of memory here
     assert gradient is not None
-    if master.grad is None:
+    if has_hooks(master):  # of a method or an optimiser; autograd calls them, but takes longer
+        torch.autograd.backward(master, gradient.float())
+    elif master.grad is None:
         master.grad = gradient.float()
     else:
         master.grad.add_(gradient)
