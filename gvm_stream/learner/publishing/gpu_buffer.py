@@ -18,7 +18,7 @@ from gvm_stream.errors import WeightsError
 from gvm_stream.stream.sizing.memory_needs import learner_memory, shape_of
 from gvm_stream.stream.weights import cuda_ipc
 from gvm_stream.stream.weights.checksums import let_read
-from gvm_stream.stream.weights.gpu_handle import ENGINES, FILES_LOCK, VERSION_LOCK, GpuHandle
+from gvm_stream.stream.weights.gpu_handle import ENGINES, FILES_LOCK, OWNER_LOCK, VERSION_LOCK, GpuHandle
 from gvm_stream.stream.weights.shared_folder import is_held, opened
 from gvm_stream.stream.weights.tensor_file import TensorStream
 
@@ -87,7 +87,6 @@ class GpuBuffer:
 
     def close(self) -> None:
         self._closed.set()
-        (self._folder / VERSION_LOCK).unlink(missing_ok=True)
         self._memory = None
         self._allocation.close()
 
@@ -99,11 +98,13 @@ class GpuBuffer:
         planned = learner_memory(config, shape_of(config.model.source)).total
         if size > _room(self._device, planned):
             raise WeightsError(f"the GPU has no room for a further copy of {size / 2**30:.1f} GiB")
-        for name in (VERSION_LOCK, FILES_LOCK):  # new ones, so that locks on those of an earlier learner do not count
+        for name in (VERSION_LOCK, FILES_LOCK, OWNER_LOCK):  # new ones, without what an earlier learner was told
             (path := self._folder / name).unlink(missing_ok=True)
             path.touch()
             let_read(path)
-        return self._allocation.enter_context(cuda_ipc.exported(size, self._device))
+        memory = self._allocation.enter_context(cuda_ipc.exported(size, self._device))
+        fcntl.flock(self._allocation.enter_context(opened(self._folder / OWNER_LOCK)), fcntl.LOCK_SH)
+        return memory
 
     def _copy(self, version: int, stream: TensorStream, memory: Tensor, handle: bytes) -> GpuHandle:
         dtype = self._config.model.dtype

@@ -2,8 +2,8 @@
 
 That memory holds one version at a time. A lock file beside the published ones says which: the learner writes both under
 an exclusive lock, and engines read under a shared one. A producer that cannot use handles holds a lock on a second
-file, and the learner publishes whole files for as long as anyone does. Locks end with their process, and a producer
-needs no permission to write.
+file, and the learner publishes whole files for as long as anyone does. The learner holds a third while the memory
+exists. Locks end with their process, and a producer needs no permission to write.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ from safetensors.numpy import save
 
 from gvm_stream.errors import WeightsError
 from gvm_stream.stream.weights.checksums import open_weights
-from gvm_stream.stream.weights.shared_folder import opened
+from gvm_stream.stream.weights.shared_folder import is_held, opened
 
 if TYPE_CHECKING:
     import torch
 
-VERSION_LOCK, FILES_LOCK = "gpu-version.lock", "files-wanted.lock"
+VERSION_LOCK, FILES_LOCK, OWNER_LOCK = "gpu-version.lock", "files-wanted.lock", "gpu-owner.lock"
 KEY = "gpu_handle"
 ENGINES = ("vllm", "transformers")
 """The engines that take handles."""
@@ -65,7 +65,7 @@ def tensors_on_gpu(handle: GpuHandle, folder: Path, device: torch.device) -> Ite
         raise WeightsError("the engine is not on the learner's GPU")
     dtype, sizes = getattr(torch, handle.dtype), [math.prod(shape) for shape in handle.shapes.values()]
     with _version_on_gpu(folder) as version:
-        if version != handle.version:
+        if version != handle.version or not is_held(folder / OWNER_LOCK):
             raise WeightsError(f"the learner's GPU no longer has version {handle.version}")
         with cuda_ipc.imported(handle.handle, sum(sizes) * dtype.itemsize, device) as memory:
             parts = torch.split(memory.view(dtype), sizes)
@@ -73,9 +73,9 @@ def tensors_on_gpu(handle: GpuHandle, folder: Path, device: torch.device) -> Ite
 
 
 def is_replaced(handle: GpuHandle, folder: Path) -> bool:
-    """Return whether the learner has a newer version on its way to the producers."""
+    """Return whether the learner has a newer version on its way to the producers, or its successor will have."""
     with _version_on_gpu(folder) as version:
-        return version is not None and version > handle.version
+        return (version is not None and version > handle.version) or not is_held(folder / OWNER_LOCK)
 
 
 @contextmanager

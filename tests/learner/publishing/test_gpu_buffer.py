@@ -127,6 +127,17 @@ async def test_a_late_engine_skips_the_version_that_was_overwritten(learner):
         assert await hand_over(updates, newest)
 
 
+async def test_the_handle_of_a_dead_learner_is_not_opened_and_those_of_the_next_are(learner):
+    async with producer(learner.config) as updates:
+        await hand_over(updates, learner.publish(needs_file=True))
+        orphan = learner.publish()
+        learner.close()
+        updates.want(orphan)
+        await until(lambda: updates._again)
+        learner.start()
+        assert [await hand_over(updates, learner.publish(needs_file=one)) for one in (True, False)] == [False, True]
+
+
 @pytest.mark.parametrize("fault", ["forbidden", "other GPU", "wrong memory"])
 async def test_files_take_over_if_an_engine_cannot_use_the_handle_also_with_a_new_learner(learner, monkeypatch, fault):
     def forbidden(*_):
