@@ -19,6 +19,7 @@ from transformers import PreTrainedModel
 
 from gvm_stream.allocator.types import Disposition
 from gvm_stream.config import Config
+from gvm_stream.errors import TrainingError
 from gvm_stream.estimators.advantages import PosteriorBaseline
 from gvm_stream.learner.checkpoints import random_states
 from gvm_stream.learner.distributed.ranks import Ranks
@@ -40,7 +41,7 @@ from gvm_stream.learner.variance.gradient_noise import GradientNoise
 from gvm_stream.learner.variance.measured_variance import VarianceMeasurement
 from gvm_stream.methods import LearnerMethod, load_methods
 from gvm_stream.models.dtypes import overflow_advice
-from gvm_stream.models.loading import compute_device
+from gvm_stream.models.loading import compute_device, first_line
 from gvm_stream.models.packing import computed_tokens, shared_tokens
 from gvm_stream.models.precision import fast_products
 from gvm_stream.sample import Sample, SampleGroup
@@ -279,10 +280,19 @@ class Trainer:
         return self._gradient.rounded.by_name()
 
     def warm_up(self) -> None:
-        """Compile the layers with a pass over made-up samples, so that the first batch need not wait for that."""
-        if self._config.learner.compile:
+        """Compile the layers with a pass over made-up samples, so that the first batch need not wait for that.
+        If that fails where the small model of the check of fast paths did not, this process compiles nothing."""
+        if not self._config.learner.compile:
+            return
+        try:
             with self._gradient.rounded.in_use():
                 self._guard.run(self._gradient.warm_up)
+        except Exception as error:  # compilers have no common error class
+            if self._ranks.sharded or isinstance(error, TrainingError):
+                raise
+            log.warning("the learner has turned off learner.compile on %s: %s", self._device, first_line(error))
+            torch.compiler.set_stance("force_eager")
+            self._gradient.reset()
 
     @contextmanager
     def averaged(self) -> Iterator[None]:

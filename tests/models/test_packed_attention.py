@@ -74,6 +74,20 @@ def test_a_pass_makes_one_call_a_layer_and_has_the_gradient_of_rows(device, monk
 
 
 @pytest.mark.filterwarnings("ignore")
+def test_a_model_that_cannot_be_compiled_trains_without(device, caplog):
+    def broken(graph, inputs):
+        raise NotImplementedError("no such kernel")
+
+    model = make_model()
+    decoder_layers(model)[0].compile(backend=broken)
+    trainer = trainer_on(device, model, compile=True)
+    with torch.compiler.set_stance("default"):  # which restores the stance
+        trainer.warm_up()
+        assert train(trainer, *varied_groups(0)).trained
+    assert "has turned off learner.compile" in caplog.text
+
+
+@pytest.mark.filterwarnings("ignore")
 def test_layers_are_compiled_once_and_whole_before_the_first_batch(device):
     torch.compiler.reset()
     model, compiler = make_model(), CompileCounterWithBackend("aot_eager")

@@ -35,7 +35,7 @@ class RoundedWeights:
         """Master weight -> its copy."""
         for master in _unsharded_masters(model, dtype):
             copy = self._copies[master] = nn.Parameter(master.new_empty(master.shape, dtype=getattr(torch, dtype)))
-            copy.register_post_accumulate_grad_hook(partial(_pass_gradient_on, master))
+            copy.register_post_accumulate_grad_hook(partial(_pass_gradient_on, master))  # type: ignore[no-untyped-call]
         self._places = [
             (module, name, master)
             for module in model.modules()

@@ -18,7 +18,7 @@ from gvm_stream.errors import WeightsError
 from gvm_stream.stream.sizing.memory_needs import learner_memory, shape_of
 from gvm_stream.stream.weights import cuda_ipc
 from gvm_stream.stream.weights.checksums import let_read
-from gvm_stream.stream.weights.gpu_handle import ENGINES, FILES_LOCK, OWNER_LOCK, VERSION_LOCK, GpuHandle
+from gvm_stream.stream.weights.gpu_handle import FILES_LOCK, OWNER_LOCK, VERSION_LOCK, GpuHandle, takes_handles
 from gvm_stream.stream.weights.shared_folder import is_held, opened
 from gvm_stream.stream.weights.tensor_file import TensorStream
 
@@ -33,9 +33,7 @@ JOINED = 1 << 26
 
 def may_share_gpu(config: Config, device: torch.device) -> bool:
     """Return whether the engines may be able to take the weights from the learner's device."""
-    producer, stream = config.producer, config.stream
-    served = stream.weights_address or stream.nccl_address or config.sends_adapters
-    return device.type in DEVICES and producer.engine in ENGINES and not served
+    return device.type in DEVICES and takes_handles(config)
 
 
 class GpuBuffer:

@@ -55,7 +55,10 @@ def identity(device: torch.device) -> str:
 
 def _tensor(address: int, size: int, device: torch.device) -> Tensor:
     described = {"shape": (size,), "typestr": "|u1", "data": (address, False), "version": 2}
-    return torch.as_tensor(SimpleNamespace(__cuda_array_interface__=described), device=device)
+    try:
+        return torch.as_tensor(SimpleNamespace(__cuda_array_interface__=described), device=device)
+    except (RuntimeError, TypeError) as error:
+        raise WeightsError(f"torch cannot use CUDA's shared memory: {error}") from error
 
 
 def _call(device: torch.device, name: str, *arguments: object) -> None:

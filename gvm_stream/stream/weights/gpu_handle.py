@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING
 import msgspec
 from safetensors.numpy import save
 
+from gvm_stream.config import Config
 from gvm_stream.errors import WeightsError
 from gvm_stream.stream.weights.checksums import open_weights
 from gvm_stream.stream.weights.shared_folder import is_held, opened
@@ -43,6 +44,12 @@ class GpuHandle(msgspec.Struct, frozen=True, kw_only=True):
 
     def as_file(self) -> bytes:
         return save({}, {KEY: msgspec.json.encode(self).decode()})
+
+
+def takes_handles(config: Config) -> bool:
+    """Return whether the engines of a run may be able to take the weights from the learner's GPU."""
+    served = config.stream.weights_address or config.stream.nccl_address or config.sends_adapters
+    return config.producer.engine in ENGINES and not served
 
 
 def handle_in(path: Path) -> GpuHandle | None:

@@ -35,9 +35,9 @@ from gvm_stream.stream.protocol.loopback import keep_on_loopback
 from gvm_stream.stream.protocol.sockets import parse_address
 from gvm_stream.stream.protocol.weight_messages import CallName, Pulled, PullRefused, WorkerAnswer, WorkerCall
 from gvm_stream.stream.protocol.zmq_trio import ZmqSocket
+from gvm_stream.stream.weights.causal_lm import mapped
 from gvm_stream.stream.weights.checksums import published_path
 from gvm_stream.stream.weights.sidecar import run_sidecar
-from gvm_stream.stream.weights.vllm_transfer import mapped
 
 BUFFER_BYTES = 256 << 20
 """Size of the buffers into which vLLM packs tensors. There are two of them on each GPU."""

@@ -162,12 +162,22 @@ class GvmTransfer(WeightTransferEngine[NoInit, Update]):
             if problem := self._first_of_all_workers(problem):
                 self._refuse(problem)
                 return
-            self._in_force, model = {}, self.model_config
-            if self.device.type == "cpu" or model.is_moe or model.use_mla or model.quantization:
+            self._in_force = {}
+            if not self._load_in_place(weights):
                 self._load(weights, weights)
-            else:  # vLLM computes with these weights as they are loaded, so no layer has to be set up again
-                with torch.no_grad():
-                    self.model.load_weights(weights.items())  # type: ignore[operator]
+
+    @torch.no_grad()
+    def _load_in_place(self, weights: dict[str, Tensor]) -> bool:
+        """Load a model whose layers compute with the weights as they are loaded, and need not be set up again. Return
+        False if it is not such a model."""
+        config = self.model_config
+        if self.device.type == "cpu" or config.is_moe or config.use_mla or config.quantization:
+            return False
+        try:
+            self.model.load_weights(weights.items())  # type: ignore[operator]
+        except (AssertionError, AttributeError, RuntimeError, ValueError):  # a loader that expects a fresh parameter
+            return False
+        return True
 
     def _receive_adapter(self, update: Update) -> None:
         problem = ""

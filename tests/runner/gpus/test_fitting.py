@@ -202,7 +202,8 @@ def test_vllm_is_refused_for_heads_that_its_kernel_cannot_hold(tmp_path):
     ("name", "given", "recomputes"),
     [
         ("80 GB", [], False),
-        ("24 GB", [], True),
+        ("24 GB", [], False),
+        ("16 GB", [], True),
         ("80 GB", ["learner.gradient_checkpointing=true"], True),
         ("80 GB", ["learner.offload_activations=true"], True),
         ("24 GB", ["learner.gradient_checkpointing=false"], False),

@@ -116,7 +116,7 @@ def test_processes_that_do_not_fit_are_refused_with_what_they_need() -> None:
     small = Gpu("0", "RTX 4090", 24 << 30)
     with pytest.raises(ConfigError, match=r"GPU 0 \(24 GiB\) is too small .*: the engine needs .* it fits with"):
         place(config("learner.ranks=1"), [small])
-    with pytest.raises(ConfigError, match=r"the learner needs 35.5 GiB on a GPU of 24 GiB; .*it fits with"):
+    with pytest.raises(ConfigError, match=r"the learner needs 33.7 GiB on a GPU of 24 GiB; .*it fits with"):
         place(config(), [small])
     with pytest.raises(ConfigError, match=r"learner.ranks = 3 needs a GPU for each, and there are 2"):
         place(config("learner.ranks=3"), GPUS[:2])
