@@ -10,7 +10,7 @@ from typing import Any
 
 import gvm_stream
 from benchmarks.common.report import free_address
-from benchmarks.gpu.race.trial import Batch, Trial, pace
+from benchmarks.gpu.race.trial import Batch, Trial, pace, point
 
 STATS = ("seconds", "pass_seconds", "wait_seconds", "computed_tokens", "mean_lag")
 
@@ -59,5 +59,7 @@ def _figures(trial: Trial) -> dict[str, Any]:
     return pace(batches, trial.started) | {
         "learner": {name: round(fmean(stats[name] for stats in steady), 3) for name in STATS},
         "skipped": sum(not step["stats"]["lr"] for step in steps),
-        "greedy": [(one["step"], round(one["accuracy"], 3)) for one in report["history"]["evaluations"]],
+        "greedy": [
+            point(one["step"], one["accuracy"], batches, trial.started) for one in report["history"]["evaluations"]
+        ],
     }

@@ -40,6 +40,12 @@ class Batch(NamedTuple):
     rollouts: int
 
 
+def point(step: int, accuracy: float, batches: Sequence[Batch], started: float) -> dict[str, float]:
+    """Return an evaluation, with the seconds from the command until its weights were trained."""
+    seconds = batches[step - 1].time - started if step else 0.0
+    return {"step": step, "seconds": round(seconds, 1), "accuracy": round(accuracy, 3)}
+
+
 def pace(batches: Sequence[Batch], started: float) -> dict[str, float]:
     """Return the figures of a run. Its steady state is the last two thirds of its batches."""
     first, last = batches[len(batches) // 3], batches[-1]

@@ -15,7 +15,7 @@ from trl.generation import vllm_generation
 from vllm import SamplingParams
 
 from benchmarks.common.report import free_address
-from benchmarks.gpu.race.trial import LOOPBACK, ROLLOUTS, Batch, Trial, pace
+from benchmarks.gpu.race.trial import LOOPBACK, ROLLOUTS, Batch, Trial, pace, point
 
 CACHE_BYTES = 8 << 30
 """Size of vLLM's cache, which holds all rollouts of a step. vLLM cannot measure it on a GPU that others use."""
@@ -71,7 +71,8 @@ def run(trial: Trial) -> dict[str, Any]:
     )
     outputs = trainer.vllm_generation.llm.chat(chats, greedy, use_tqdm=False)
     scores = [score([*one.outputs[0].token_ids], row["answer"]) for one, row in zip(outputs, task.heldout, strict=True)]
-    return pace(batches, trial.started + waited) | {"greedy": [(trial.steps, round(fmean(scores), 3))]}
+    started = trial.started + waited
+    return pace(batches, started) | {"greedy": [point(len(batches), fmean(scores), batches, started)]}
 
 
 def _chat(prompt: str) -> list[dict[str, str]]:
