@@ -7,7 +7,8 @@
 set -uo pipefail
 (($# == 3)) || { echo "error: expected SMOLLM2_FOLDER DATA FOLDER, and got $# arguments" >&2 && exit 2; }
 small=$(realpath "$1") data=$(realpath "$2") folder=$(realpath "$3") python=${PYTHON:-.venv/bin/python} runs=0
-cd "$(dirname "$0")/.." && mkdir "$folder" || exit 2
+cd "$(dirname "$0")/.." || exit 2
+mkdir "$folder" || exit 2
 
 race() { # ARM TASK MODEL ARGUMENT...
     runs=$((runs + 1))

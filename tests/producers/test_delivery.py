@@ -119,7 +119,7 @@ async def test_all_that_is_missing_is_sent_again_in_order_until_it_is_received(
         assert cable.take() == [[1], [2], [3]]
         delivery.received(1)
         for _ in range(2):
-            await trio.sleep(2 * RESEND_S)
+            await trio.sleep(2.5 * RESEND_S)  # a whole multiple would end at the very moment of a resend
             assert cable.take()[:2] == [[2], [3]]
         delivery.received(3)
         await trio.sleep(10 * RESEND_S)

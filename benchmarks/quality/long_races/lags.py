@@ -19,6 +19,8 @@ from benchmarks.quality.long_races.trial import UNTUNED, Trial
 TASK, SEEDS = "noisy", range(501, 509)
 CARD = "80 GB"
 """The card on which a longer lag saves the most time."""
+THROUGH_FILES = "stream.weights_address=tcp://127.0.0.1:5711"
+"""Weights that leave the GPU, with which a longer lag saves more."""
 AS_ON_A_GPU = (
     'allocation.prompts_per_step=128 allocation.carry_over=true producer.kv_policy="keep" producer.slots=2304 '
     "learner.micro_batch_tokens=16384 allocation.options.training_cost=2"
@@ -48,7 +50,7 @@ class Arm(NamedTuple):
         return found[TASK, "proof", 0, self.line]
 
     def seconds(self) -> float:
-        return self.batches * readme_run(CARD, 1, *self.timing).seconds
+        return self.batches * readme_run(CARD, 1, *self.timing, THROUGH_FILES).seconds
 
 
 ARMS = (

@@ -42,7 +42,7 @@ direction, and less if it is in many."""
 BUCKETS = 1 << 14
 """Number of buckets of the sketch. The relative standard deviation of a squared norm is about sqrt(2 / BUCKETS) = 1 %,
 and 0 for models with fewer parameters than buckets."""
-CHUNK, GPU_CHUNK = 1 << 20, 1 << 24
+CHUNK, GPU_CHUNK = 1 << 20, 1 << 23
 """Number of coordinates that are sketched at a time, on a CPU and on a GPU."""
 
 

@@ -424,7 +424,7 @@ def _resting_bytes(config: Config, shape: Shape, *, sharded: bool = True) -> int
 
 def layer_bytes(shape: Shape, *, low: bool) -> int:
     """Return the bytes per token that a decoder layer keeps for its backward pass, with fused attention. `low` says
-    whether products are computed in 16 bits; the hidden states between them are always float32."""
+    whether products are computed in 16 bits. The hidden states between them count as float32."""
     if low:
         return 30 * shape.hidden + 2 * shape.keys + 8 * shape.intermediate
     return 32 * shape.hidden + 4 * shape.keys + 16 * shape.intermediate
