@@ -29,9 +29,15 @@ pytestmark = [pytest.mark.stream, pytest.mark.usefixtures("quick_start")]
 
 STEPS = 6
 REWARD = """
+from collections import defaultdict
+from itertools import count
+
+COUNTS = defaultdict(count)
+
 def odd(completions, image):
-    return [(sum(map(ord, str(text))) + one.width) % 2 for text, one in zip(completions, image)]
+    return [next(COUNTS[one.tobytes()]) % 2 for one in image]
 """
+"""Every second response to an image is right. So each group has a signal, whatever the model happens to write."""
 
 
 def rows(folder, seeds):
