@@ -81,6 +81,15 @@ def test_no_modules_import_each_other_in_a_circle_while_they_load():
     TopologicalSorter(graph).prepare()
 
 
+def test_no_modules_of_the_allocator_or_the_broker_need_each_other_even_for_types():
+    inside = {path: module_of(path) for path in SOURCES if folder_of(path) in ("allocator", "broker")}
+    modules, graph = set(inside.values()), {}
+    for path, module in inside.items():
+        names = imported(trees()[path])
+        graph[module] = {name if name in modules else name.rpartition(".")[0] for name in names} & modules
+    TopologicalSorter(graph).prepare()
+
+
 def test_the_default_policy_and_the_shared_core_import_nothing_of_other_policies():
     folder = PACKAGE / "allocator"
     core = [folder / f"{name}.py" for name in ("scheduler", "planner", "open_group", "closing", "policies/base")]

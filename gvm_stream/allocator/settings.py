@@ -14,6 +14,7 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from gvm_stream.allocator import budget as budgets
+from gvm_stream.allocator import builtin_policies  # noqa: F401
 from gvm_stream.allocator.arrays import Bools, Floats
 from gvm_stream.allocator.budget import AnyBudget, Rollouts, Tokens, Variance
 from gvm_stream.allocator.conflicts import options_of_elimination, target_conflicts

@@ -15,30 +15,14 @@ This module passes each message to the part that it concerns: `roster`, `produce
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
 
 from gvm_stream.broker import status
-from gvm_stream.broker.context import BrokerContext
-from gvm_stream.broker.costs.time_parts import TimeParts
-from gvm_stream.broker.dispatch.dispatcher import Dispatcher
 from gvm_stream.broker.history.problems import hopeless
-from gvm_stream.broker.history.record import SUPERSEDED
 from gvm_stream.broker.history.suspects import rows_to_check
-from gvm_stream.broker.peers.learner_side import LearnerSide
+from gvm_stream.broker.parts import BrokerParts
 from gvm_stream.broker.peers.leases import Peer
-from gvm_stream.broker.peers.producer_side import ProducerSide
-from gvm_stream.broker.peers.roster import Roster
-from gvm_stream.broker.status import WaitClock
-from gvm_stream.broker.stopping.ending import Ending
-from gvm_stream.broker.stopping.stalls import Stalls
-from gvm_stream.broker.storage.spool import Saved
-from gvm_stream.config import Config
-from gvm_stream.errors import ConfigError
-from gvm_stream.stream.metrics import Metrics
 from gvm_stream.stream.protocol import messages as m
 from gvm_stream.stream.report.schema import RunReport
-from gvm_stream.tasks.data.prompt_store import left_out
-from gvm_stream.tasks.data.prompts import PromptSet
 
 log = logging.getLogger(__name__)
 
@@ -46,59 +30,8 @@ LastWords = m.RolloutReport | m.Published | m.StepDone | m.Checkpointed | m.Good
 """Messages that count although the sender's connection is gone: it may have sent them just before its end."""
 
 
-class Broker:
-    """The state of a run and of its peers, and the reaction to every message."""
-
-    def __init__(
-        self,
-        config: Config,
-        shared_config: dict[str, str],
-        prompts: PromptSet,
-        metrics: Metrics,
-        *,
-        run: str,
-        now: float,
-        saved: Saved | None,
-        before: Config | None = None,
-        reward_code: str = "",
-        identity: m.RunIdentity | None = None,
-        earlier_time: Mapping[str, float] | None = None,
-    ) -> None:
-        """Continue from `saved` if it holds anything. With None, no journal is kept. `before` is the configuration that
-        the run had until now; None means the same. `reward_code` is that of `RunFingerprints`, and
-        `earlier_time` that of `read_parts`.
-        With an `identity`, processes of other runs are refused. Raise StreamError if `saved` does not fit this run."""
-        self.config, self.run = config, run
-        self.dispatcher = Dispatcher(config, prompts, metrics, durable=saved is not None)
-        if saved is not None:
-            self.dispatcher.restore(saved, prompts, before or config)
-        self.dispatcher.read_reward_code(reward_code)
-        if (step := self.dispatcher.state.record.superseded) >= 0:
-            log.warning(SUPERSEDED.format(step))
-        if problem := self.dispatcher.judge_groups(prompts.comparing):
-            raise ConfigError(problem)
-        self.prompts, self.left_out = prompts, left_out(prompts, config.eval.prompts)
-
-        self.context = context = BrokerContext(config, self.dispatcher, metrics, now)
-        self.ending = ending = Ending(context, now)
-        self.producers = ProducerSide(context, ending, now)
-        self.learner = LearnerSide(context, ending, self.producers)
-        self.roster = Roster(
-            context, ending, self.producers, self.learner, run=run, shared_config=shared_config, identity=identity
-        )
-        self.roster.await_owners(now)
-
-        self.peers, self.outbox, self.replays = context.peers, context.outbox, self.learner.replays
-        self.samples = self.dispatcher.samples
-        self.refuse, self.seconds = context.refuse, context.seconds
-        self.stop, self.fail, self.done = ending.stop, ending.fail, ending.done
-        self.alive = m.Alive()
-        """The next heartbeat for the peers."""
-        self.spool_bytes = self.spool_waiting = 0
-        """Size of the spool in bytes and number of turns that wait to be written; `broker.storage.writer` sets both."""
-        self._stalls = Stalls(context.peers, context.crash_loops, config.stream)
-        self._waiting, self._ticked_at = WaitClock(), now
-        self.time = TimeParts(self, now, earlier_time or {})
+class Broker(BrokerParts):
+    """The reaction of a run to every message, and to the passing of time."""
 
     def receive(self, identity: bytes, message: m.ToAllocator, now: float) -> None:
         """Take a message from the peer with this identity."""
@@ -139,15 +72,15 @@ class Broker:
         """Find dead peers, stuck rollouts and a run without progress, which only the time reveals. Call this about once
         per heartbeat."""
         context = self.context
-        elapsed, self._ticked_at = now - self._ticked_at, now
+        elapsed, self.ticked_at = now - self.ticked_at, now
         self._take_reports(now)
         self.roster.tick(now)
         self.producers.tick(now, elapsed)
         self.ending.repeat(now)
         idle_s = 0.0 if self.stopping else now - context.progress_at
         if idle_s > self.config.stream.progress_s:
-            self.fail(self._stalls.failure(self.waits(now)), now)
-        self.alive = self._stalls.heartbeat(idle_s, lambda: self.waits(now))
+            self.fail(self.stalls.failure(self.waits(now)), now)
+        self.alive = self.stalls.heartbeat(idle_s, lambda: self.waits(now))
         if problem := context.crash_loops.problem(now) or hopeless(context.state.record):
             self.fail(problem, now)
         self.dispatcher.tally.show(context.metrics)
@@ -202,22 +135,9 @@ class Broker:
 
     # --- status and report ---
 
-    @property
-    def stopping(self) -> m.Stop | None:
-        return self.ending.message
-
-    @property
-    def failure(self) -> str:
-        return self.ending.failure
-
-    @property
-    def version(self) -> int:
-        """Newest policy version that the engines may have; -1 if there is none."""
-        return self.producers.weights.version if self.producers.weights else -1
-
     def waits(self, now: float) -> tuple[m.Wait, ...]:
         """Return what the run and its processes wait for."""
-        return self._waiting.since(status.waits(self), now)
+        return status.timed_waits(self, now)
 
     def status(self, now: float) -> m.Status:
         return status.status(self, now)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, NamedTuple, cast
+from typing import cast
 
 import msgspec
 import numpy as np
@@ -15,7 +15,9 @@ from gvm_stream.allocator.online import OnlineAllocator
 from gvm_stream.allocator.types import Disposition
 from gvm_stream.broker.history.report import build_report, environment
 from gvm_stream.broker.history.variance import shown_figures
+from gvm_stream.broker.parts import BrokerParts
 from gvm_stream.broker.stopping.run_length import spent
+from gvm_stream.broker.wait_clock import Waiting
 from gvm_stream.config.credentials import shown
 from gvm_stream.stream.metrics import Metrics
 from gvm_stream.stream.metrics.labels import Reason
@@ -24,45 +26,11 @@ from gvm_stream.stream.protocol.messages import RelativeVariance, RewardOutage, 
 from gvm_stream.stream.report.schema import AllocationReport, RunReport
 from gvm_stream.tasks.data.prompt_store import left_out
 
-if TYPE_CHECKING:
-    from gvm_stream.broker.broker import Broker
-
 PACE_BATCHES = 200
 """Number of recent batches from which the time left is estimated. They span evaluations and checkpoints."""
 
 
-class Waiting(NamedTuple):
-    """The run or a process waits for something. `who` and `why` stay the same as long as the wait lasts."""
-
-    who: str
-    what: str
-    """Description of what it waits for, with the current numbers."""
-    why: str
-    reason: Reason | None = None
-    """Label of the wait in the metrics; None for a process that waits."""
-
-
-class WaitClock:
-    """Remembers when each wait was first seen. Callers pass the time as `now`."""
-
-    def __init__(self) -> None:
-        self._since: dict[tuple[str, str], float] = {}
-
-    def since(self, waits: list[Waiting], now: float) -> tuple[Wait, ...]:
-        """Return the current waits with their durations, and forget all others."""
-        self._since = {(w.who, w.why): self._since.get((w.who, w.why), now) for w in waits}
-        return tuple(
-            Wait(
-                who=wait.who,
-                what=wait.what,
-                seconds=round(now - self._since[wait.who, wait.why], 1),
-                reward_outage=wait.reason == "reward",
-            )
-            for wait in waits
-        )
-
-
-def waits(broker: Broker) -> list[Waiting]:
+def waits(broker: BrokerParts) -> list[Waiting]:
     """Return what the run and its processes wait for."""
     state, producers, learners = broker.dispatcher.state, broker.peers.of("producer"), broker.peers.of("learner")
     found: list[Waiting] = []
@@ -90,8 +58,8 @@ def waits(broker: Broker) -> list[Waiting]:
         if peer.joined_at is None and peer.role != "observer":
             run("return", f"{peer.label} to reconnect, or its work is reassigned", peer.label)
     for peer in producers:
-        if 0 <= peer.version < broker.version:
-            run("loading", f"{peer.label} to load policy version {broker.version}", peer.label)
+        if 0 <= peer.version < broker.producers.version:
+            run("loading", f"{peer.label} to load policy version {broker.producers.version}", peer.label)
         if peer.owed:
             run("owed", f"{peer.label} to return {len(peer.owed)} rollouts whose leases have ended", peer.label)
     current = state.evaluation.current
@@ -111,11 +79,16 @@ def waits(broker: Broker) -> list[Waiting]:
     return found
 
 
-def outage_of(broker: Broker) -> RewardOutage | None:
+def timed_waits(broker: BrokerParts, now: float) -> tuple[Wait, ...]:
+    """Return the waits with their durations."""
+    return broker.wait_clock.since(waits(broker), now)
+
+
+def outage_of(broker: BrokerParts) -> RewardOutage | None:
     return next((peer.outage for peer in broker.peers.of("producer") if peer.outage), None)
 
 
-def phase(broker: Broker) -> str:
+def phase(broker: BrokerParts) -> str:
     """Return the phase of the run in words."""
     if broker.stopping:
         return "stopping"
@@ -126,7 +99,7 @@ def phase(broker: Broker) -> str:
     return "training" if broker.dispatcher.state.evaluation.current is None else "evaluating"
 
 
-def status(broker: Broker, now: float) -> Status:
+def status(broker: BrokerParts, now: float) -> Status:
     """Return the status of the run."""
     state = broker.dispatcher.state
     allocator, record = state.allocator, state.record
@@ -138,7 +111,7 @@ def status(broker: Broker, now: float) -> Status:
         phase=phase(broker),
         step=allocator.committed_steps,
         steps=state.expected_steps if record.steps else state.steps,  # the first estimate is a mere bound
-        version=broker.version,
+        version=broker.producers.version,
         seconds=round(broker.seconds(now), 1),
         rollouts=state.rollouts_trained,
         tokens=allocator.account.table(),
@@ -157,8 +130,8 @@ def status(broker: Broker, now: float) -> Status:
         accuracy=tuple((row.step, row.accuracy) for row in record.valid),
         reward=tuple((row.step, row.mean_reward) for row in record.valid) if record.measure == "reward" else (),
         last_step=record.steps[-1].stats if record.steps else None,
-        peers=broker.peers.status(now, broker.version),
-        waits=broker.waits(now),
+        peers=broker.peers.status(now, broker.producers.version),
+        waits=timed_waits(broker, now),
         without_verdict=record.without_verdict,
         lost_batches=state.lost_batches,
         biased=allocator.planner.capabilities.design == "reference",
@@ -186,7 +159,7 @@ def comparable_gain(allocator: OnlineAllocator, *, in_seconds: bool = False) -> 
     return gain
 
 
-def report(broker: Broker, now: float) -> RunReport:
+def report(broker: BrokerParts, now: float) -> RunReport:
     """Return the content of report.json. Call this once the run is done. If the run is finished, rollouts that are
     still pending count as cancelled; an interrupted run may still use them."""
     state, stop, producers = broker.dispatcher.state, broker.stopping, broker.producers
@@ -260,7 +233,7 @@ def allocation(allocator: OnlineAllocator) -> AllocationReport:
     }
 
 
-def export(broker: Broker, metrics: Metrics, now: float, elapsed: float) -> None:
+def export(broker: BrokerParts, metrics: Metrics, now: float, elapsed: float) -> None:
     """Update the metrics from the state of the run. Sums are copied from the state, because counting them separately
     would take time for every rollout. `elapsed` is the time in seconds since the last call."""
     metrics.progress(now - broker.context.progress_at)
@@ -287,7 +260,7 @@ def export(broker: Broker, metrics: Metrics, now: float, elapsed: float) -> None
     metrics.set("gvm_producers_missing", broker.roster.expected_producers - len(broker.peers.of("producer")))
     metrics.set("gvm_batches_settled", allocator.committed_steps)
     metrics.set("gvm_batches_planned", state.expected_steps)
-    metrics.set("gvm_policy_version", broker.version)
+    metrics.set("gvm_policy_version", broker.producers.version)
     metrics.set("gvm_spool_bytes", broker.spool_bytes)
     metrics.set("gvm_spool_waiting", broker.spool_waiting)
     for metric, in_seconds in (("gvm_allocator_gain", False), ("gvm_allocator_time_gain", True)):
@@ -310,7 +283,7 @@ def export(broker: Broker, metrics: Metrics, now: float, elapsed: float) -> None
     budget = Rollouts(rollouts=settings.control_rollouts) if settings.relative_target else settings.budget
     for limit, value in per_prompt(budget).items():
         metrics.set("gvm_budget_per_prompt", value, label=limit)
-    _export_difficulty(allocator, broker.version, metrics)
+    _export_difficulty(allocator, broker.producers.version, metrics)
     _export_census(allocator.census(), state.record.spent_tokens, metrics)
     metrics.set("gvm_prompts_effective", allocator.monitor.effective_prompts())
     rows = state.categories.table()

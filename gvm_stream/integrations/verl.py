@@ -347,7 +347,7 @@ def advantages(
             continue
         rewards = scores[[rows[-1] for rows in rollouts.values()]]
         won = np.array([Run.won[group, number] for number in rollouts]) if Run.keys else settings.succeeded(rewards)
-        coefficients = of_planned_group(settings, rewards, won)
+        coefficients = of_planned_group(settings.coefficient, settings.keep, rewards, won)
         own = Run.advantage_of.get(group, Run.weight_of[group] * len(rollouts) * coefficients)
         for rows, advantage in zip(rollouts.values(), own, strict=True):
             found[rows] = advantage

@@ -9,8 +9,8 @@ from msgspec.structs import replace
 
 from gvm_stream.broker.history.problems import hopeless
 from gvm_stream.broker.history.record import MAX_REASONS, OTHER_REASONS, Record
-from gvm_stream.broker.status import Reason
 from gvm_stream.runner.display.terminal import gain, left
+from gvm_stream.stream.metrics.labels import Reason
 from gvm_stream.stream.protocol import messages as m
 from tests.support.scripted_peers import Learner, Producer, Stage, config, ready, weights
 

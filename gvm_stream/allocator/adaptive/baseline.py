@@ -13,16 +13,13 @@ takes the linear one with the least variance.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 import msgspec
 import numpy as np
 
 from gvm_stream.allocator.arrays import Floats
+from gvm_stream.allocator.policies.base import PromptStats
 from gvm_stream.common.reward_signal import SAME_REWARD
-
-if TYPE_CHECKING:  # `policies` imports the rule, to register it
-    from gvm_stream.allocator.policies.base import PromptStats
 
 MIN_BASELINE = 0.1
 """Baseline below which 0 takes its place. Failures then have no gradient, which saves their training. A baseline near 1

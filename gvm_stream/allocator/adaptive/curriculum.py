@@ -8,15 +8,11 @@ The strength is from 0 to 1, and follows the gain in signal per token that the p
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import numpy as np
 
 from gvm_stream.allocator.arrays import Floats, Ints
+from gvm_stream.allocator.policies.base import PromptStats
 from gvm_stream.allocator.selection.inclusion import capped_shares
-
-if TYPE_CHECKING:  # `policies` imports the rule, to register it
-    from gvm_stream.allocator.policies.base import PromptStats
 
 LEARNABLE = 0.01
 """Pass rate down to which hard prompts keep their share. An estimate gets there after about a hundred failures."""

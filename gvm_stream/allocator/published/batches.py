@@ -77,7 +77,8 @@ class PolicyBatches:
                 version=version,
                 grad_sq_norms=norms,
             )
-            coefficients = of_planned_group(planner.settings, np.array(rewards), np.array(successes, bool))
+            estimator, keep = planner.settings.coefficient, planner.settings.keep
+            coefficients = of_planned_group(estimator, keep, np.array(rewards), np.array(successes, bool))
             weighted.append((weight, coefficients))
         return weighted
 

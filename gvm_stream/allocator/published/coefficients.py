@@ -3,25 +3,21 @@ are those of `allocator/coefficients.py`."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import numpy as np
 
 from gvm_stream.allocator.arrays import Bools, Floats
 from gvm_stream.allocator.coefficients import FIXED, rloo, success_mask
+from gvm_stream.allocator.policies.base import Coefficient
 from gvm_stream.allocator.policies.stopping_rule import StoppingRule
 from gvm_stream.allocator.published.stopping import balanced
 
-if TYPE_CHECKING:  # the settings import the policies, which import this
-    from gvm_stream.allocator.settings import Settings
 
-
-def of_planned_group(settings: Settings, rewards: Floats, successes: Bools) -> Floats:
-    """Return the coefficients of the settings' estimator, for a group whose size was fixed beforehand."""
+def of_planned_group(estimator: Coefficient, keep: int | None, rewards: Floats, successes: Bools) -> Floats:
+    """Return the coefficients of a group whose size was fixed beforehand, and of which `keep` are trained on."""
     if not len(rewards):
         return np.zeros(0)
-    coefficients = FIXED[settings.coefficient](rewards, successes)
-    return coefficients if settings.keep is None else down_sample(coefficients, rewards, settings.keep, successes)
+    coefficients = FIXED[estimator](rewards, successes)
+    return coefficients if keep is None else down_sample(coefficients, rewards, keep, successes)
 
 
 def accepted(rewards: Floats, rule: StoppingRule, successes: Bools | None = None) -> Floats:

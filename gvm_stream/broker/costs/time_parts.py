@@ -11,18 +11,18 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, cast
+from typing import Annotated, cast
 
 import msgspec
 
+from gvm_stream.broker.context import BrokerContext
 from gvm_stream.broker.evaluation.schedule import waits_for_evaluation
 from gvm_stream.broker.history.rows import StepRow
+from gvm_stream.broker.peers.producer_side import ProducerSide
+from gvm_stream.broker.stopping.ending import Ending
 from gvm_stream.common.processes import timeline
 from gvm_stream.stream.protocol import messages as m
 from gvm_stream.stream.report.schema import TIME_PARTS, TimeReport
-
-if TYPE_CHECKING:
-    from gvm_stream.broker.broker import Broker
 
 FILE = Path("allocator") / "time.json"
 """Path of the saved parts within the run directory."""
@@ -31,9 +31,12 @@ LEARNER = "learner"
 
 
 class TimeParts:
-    def __init__(self, broker: Broker, now: float, earlier: Mapping[str, float]) -> None:
+    def __init__(
+        self, context: BrokerContext, ending: Ending, producers: ProducerSide, now: float, earlier: Mapping[str, float]
+    ) -> None:
         """`earlier` is what `read_parts` has of the time before this process."""
-        self._broker, self._state = broker, broker.dispatcher.state
+        self._context, self._state = context, context.state
+        self._ending, self._producers = ending, producers
         self._seconds = _fitted(earlier, self._state.seconds, self._state.record.steps) | {LEARNER: 0.0}
         self._part, self._looked_at, self._has_begun = "start", now, False
         self._batches, self._batch_began_at = len(self._state.record.steps), now
@@ -55,8 +58,8 @@ class TimeParts:
         if len(state.record.steps) != self._batches:
             self._batches = len(state.record.steps)
             self._end_batch(now, state.record.steps[-1].stats)
-        learner_works = any(m.Published in learner.said for learner in self._broker.peers.of("learner"))
-        if not (learner_works or self._broker.stopping):
+        learner_works = any(m.Published in learner.said for learner in self._context.peers.of("learner"))
+        if not (learner_works or self._ending.message):
             self._end_batch(now, None)
         if (part := self._holding_up(learner_works=learner_works)) != self._part:
             self._part, self._has_begun = part, True
@@ -67,7 +70,7 @@ class TimeParts:
     def heartbeat(self, message: m.Heartbeat) -> None:
         """Take a producer's heartbeat as a random sample of its time. Only it knows when its engine has run dry."""
         if self._part == "sampling" and message.waiting_for == "verdicts":
-            self._verdicts_s += self._broker.config.stream.heartbeat_s / len(self._broker.peers.of("producer"))
+            self._verdicts_s += self._context.config.stream.heartbeat_s / len(self._context.peers.of("producer"))
 
     def report(self, now: float) -> TimeReport:
         self.look(now)
@@ -96,18 +99,20 @@ class TimeParts:
         self._batch_began_at = now
 
     def _holding_up(self, *, learner_works: bool) -> str:
-        broker, state = self._broker, self._state
-        if broker.stopping:
+        state = self._state
+        if self._ending.message:
             return "waiting"
         step, evaluates = state.allocator.committed_steps, state.evaluation.current is not None
         if learner_works and step < state.steps and self._is_complete(step) and not waits_for_evaluation(state):
             return LEARNER
         if learner_works and step >= state.steps and not evaluates:
             return "weights"  # the last checkpoint
-        versions = [peer.version for peer in broker.peers.of("producer") if peer.version >= 0 and not peer.outage]
+        versions = [
+            peer.version for peer in self._context.peers.of("producer") if peer.version >= 0 and not peer.outage
+        ]
         if not (learner_works and versions):
             return "waiting" if self._has_begun else "start"
-        if max(versions) < broker.version or (not state.num_running and max(versions) < state.newest_version):
+        if max(versions) < self._producers.version or (not state.num_running and max(versions) < state.newest_version):
             return "weights"
         return "evaluations" if evaluates else "sampling" if state.num_running else "waiting"
 

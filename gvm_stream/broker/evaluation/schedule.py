@@ -2,25 +2,21 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
+from gvm_stream.broker.run_data import RunData
 from gvm_stream.broker.stopping.run_length import scored_at
 from gvm_stream.broker.storage.journal import (
     WeightsPublished,
 )
 from gvm_stream.methods.whole_groups import MIN_GROUP
 
-if TYPE_CHECKING:
-    from gvm_stream.broker.run_state import RunState
 
-
-def pinned_version(state: RunState) -> int | None:
+def pinned_version(state: RunData) -> int | None:
     """Return the version of the running evaluation if its weights stay available while training continues."""
     current = state.evaluation.current
     return current.version if current and _is_pinned(state, state.published) else None
 
 
-def waits_for_evaluation(state: RunState) -> bool:
+def waits_for_evaluation(state: RunData) -> bool:
     """Return whether the learner gets no batch until the running evaluation has ended: because its weights are not
     pinned, because its score may end the run, or because the next one would follow that batch."""
     if not state.evaluation.current:
@@ -30,12 +26,12 @@ def waits_for_evaluation(state: RunState) -> bool:
     return pinned_version(state) is None or bool(state.config.run.target_accuracy) or due
 
 
-def _is_pinned(state: RunState, published: WeightsPublished | None) -> bool:
+def _is_pinned(state: RunData, published: WeightsPublished | None) -> bool:
     current = state.evaluation.current
     return bool(current and published and current.step < state.steps and current.version in published.pinned)
 
 
-def outdates_evaluation(state: RunState, new: WeightsPublished) -> bool:
+def outdates_evaluation(state: RunData, new: WeightsPublished) -> bool:
     """Return whether other weights replace those of the running evaluation, or of the run's last one. A learner
     that was killed and has trained again comes to the same weights only if its arithmetic is reproducible."""
     last = [row for row in state.record.evaluations[-1:] if row.step == state.steps and not state.ended]
@@ -47,7 +43,7 @@ def outdates_evaluation(state: RunState, new: WeightsPublished) -> bool:
     return not (old and old.version >= evaluation.version and old.checksum == new.checksum)
 
 
-def change_measure(state: RunState) -> None:
+def change_measure(state: RunData) -> None:
     """Keep the scores so far from competing with later ones. A running, first or last evaluation begins again."""
     state.record.supersede()
     step, version = state.allocator.committed_steps, state.newest_version
@@ -59,12 +55,12 @@ def change_measure(state: RunState) -> None:
         state.ended = False
 
 
-def abandon_evaluations(state: RunState) -> None:
+def abandon_evaluations(state: RunData) -> None:
     for rollout_id in state.evaluation.abandon():
         del state.owners[rollout_id]
 
 
-def evaluate_if_due(state: RunState, step: int, version: int) -> None:
+def evaluate_if_due(state: RunData, step: int, version: int) -> None:
     if not state.evaluation.prompts:
         return
     state.record.scored_at = scored_at(state)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING
 
 from gvm_stream.allocator.types import (
     Scored,
@@ -12,19 +11,17 @@ from gvm_stream.allocator.types import (
 )
 from gvm_stream.broker.evaluation.heldout_rounds import GREEDY
 from gvm_stream.broker.history.record import count_reason
+from gvm_stream.broker.run_data import RunData
 from gvm_stream.broker.storage.journal import (
     AttemptResult,
 )
 from gvm_stream.sample import is_evaluation
 from gvm_stream.verify.reward.history import PartMeans
 
-if TYPE_CHECKING:
-    from gvm_stream.broker.run_state import RunState
-
 log = logging.getLogger(__name__)
 
 
-def watch_reward(state: RunState, item: WorkItem, outcome: Scored, result: AttemptResult) -> None:
+def watch_reward(state: RunData, item: WorkItem, outcome: Scored, result: AttemptResult) -> None:
     """Add a reward and its components to the history."""
     rewards = state.record.rewards
     rewards.unstated |= outcome.success is None
@@ -38,7 +35,7 @@ def watch_reward(state: RunState, item: WorkItem, outcome: Scored, result: Attem
         rewards.parts.setdefault(step, PartMeans()).add(result.parts)
 
 
-def watch_verdict(state: RunState, item: WorkItem, result: AttemptResult, *, quarantine: bool) -> None:
+def watch_verdict(state: RunData, item: WorkItem, result: AttemptResult, *, quarantine: bool) -> None:
     """Count a verdict, and look for prompts whose verdicts cannot be trusted. `quarantine` takes those out."""
     reason = result.outcome.reason if isinstance(result.outcome, Unscorable) else None
     if state.record.judge(reason):

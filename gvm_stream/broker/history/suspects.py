@@ -7,16 +7,14 @@ odds are the ratio of the probabilities of a row's rollouts under the two, times
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 
 from gvm_stream.allocator.statistics.posterior import Posterior
+from gvm_stream.broker.run_data import RunData
 from gvm_stream.stream.report.schema import RowToCheck
 from gvm_stream.tasks.data.prompts import PromptSet
-
-if TYPE_CHECKING:
-    from gvm_stream.broker.run_state import RunState
 
 PRIOR_ODDS = 1 / 30
 """Odds of a wrong gold answer before any rollout."""
@@ -42,7 +40,7 @@ class Suspect(NamedTuple):
     """Odds that the gold answer is wrong."""
 
 
-def suspects(state: RunState) -> list[Suspect]:
+def suspects(state: RunData) -> list[Suspect]:
     """Return the rows that are quarantined or have only failed, in the order in which to check them."""
     allocator, found = state.allocator, []
     ids, quarantined = allocator.prompts.ids, allocator.prompts.quarantined
@@ -60,7 +58,7 @@ def suspects(state: RunState) -> list[Suspect]:
     return sorted(found, key=lambda one: ([*CAUSES].index(one.cause), -one.odds))
 
 
-def rows_to_check(state: RunState, prompts: PromptSet) -> list[RowToCheck]:
+def rows_to_check(state: RunData, prompts: PromptSet) -> list[RowToCheck]:
     """Return the first suspects, for the report."""
     return [
         RowToCheck(

@@ -31,6 +31,11 @@ class ProducerSide:
         """Sum of the time that producers were connected, and of the part in which they only waited for verdicts, since
         this allocator process was started."""
 
+    @property
+    def version(self) -> int:
+        """Newest policy version that the engines may have; -1 if there is none."""
+        return self.weights.version if self.weights else -1
+
     # --- messages from producers ---
 
     def heartbeat(self, peer: Peer, message: m.Heartbeat, now: float) -> None:

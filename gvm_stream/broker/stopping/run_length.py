@@ -2,22 +2,18 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from gvm_stream.allocator.types import (
     Disposition,
 )
+from gvm_stream.broker.run_data import RunData
 from gvm_stream.broker.stopping.budgets import Spent
 from gvm_stream.broker.storage.journal import (
     LengthEstimated,
 )
 from gvm_stream.config import step_budget
 
-if TYPE_CHECKING:
-    from gvm_stream.broker.run_state import RunState
 
-
-def estimate_length(state: RunState, seconds: float) -> LengthEstimated:
+def estimate_length(state: RunData, seconds: float) -> LengthEstimated:
     """Return when the budgets will end the run. Until a batch is done, the guess errs towards a long run, so
     that no schedule decays early: a batch takes a second, and a response an eighth of `max_tokens`."""
     config, allocator, rows = state.config, state.allocator, state.record.steps
@@ -32,7 +28,7 @@ def estimate_length(state: RunState, seconds: float) -> LengthEstimated:
     return LengthEstimated(allocator.committed_steps, steps)
 
 
-def spent(state: RunState, seconds: float, more_groups: int = 0) -> Spent:
+def spent(state: RunData, seconds: float, more_groups: int = 0) -> Spent:
     """Return how far the run has come, with `more_groups` that are not committed yet."""
     account, groups = state.allocator.account, more_groups + state.record.groups
     tokens = account.generated - account.tokens[Disposition.EVALUATION]
@@ -43,7 +39,7 @@ def spent(state: RunState, seconds: float, more_groups: int = 0) -> Spent:
     )
 
 
-def spent_with(state: RunState, step: int, seconds: float) -> Spent:
+def spent_with(state: RunData, step: int, seconds: float) -> Spent:
     """Return how far the run has come with the next batch. With `carry_over`, finished rollouts of later batches do
     not count yet, or the run would end on the short responses."""
     groups = state.allocator.batch(step) or ()
@@ -53,14 +49,14 @@ def spent_with(state: RunState, step: int, seconds: float) -> Spent:
     return so_far._replace(tokens=so_far.tokens - later) if state.config.allocation.carry_over else so_far
 
 
-def epochs_before(state: RunState, step: int) -> float:
+def epochs_before(state: RunData, step: int) -> float:
     """Return the number of groups in the batches before `step`, divided by that of training prompts."""
     planned = sum(map(state.allocator.prompts_in, range(state.allocator.committed_steps, step)))
     since = sum(row.stats.groups for row in state.record.steps[step:])
     return (state.record.groups + planned - since) / len(state.allocator.prompts.ids)
 
 
-def scored_at(state: RunState) -> tuple[int, float]:
+def scored_at(state: RunData) -> tuple[int, float]:
     """Return the step and epoch that rewards are told in evaluations (`Record.scored_at`)."""
     if state.record.scored_at:
         return state.record.scored_at

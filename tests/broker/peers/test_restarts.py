@@ -42,7 +42,7 @@ def test_the_last_rollouts_and_weights_count_after_a_send_has_failed():
     for peer in (producer, learner):
         stage.broker.unreachable(peer.identity, stage.now)
     stage.wait(5)
-    assert (stage.broker.status(stage.now).tokens["generated"], stage.broker.version) == (7, 5)
+    assert (stage.broker.status(stage.now).tokens["generated"], stage.broker.producers.version) == (7, 5)
     assert "producer" not in stage.broker.dispatcher.state.record.lost
 
 

@@ -13,7 +13,7 @@ from rich.console import Console
 
 from gvm_stream.broker.history.problems import diagnose
 from gvm_stream.broker.history.record import Record
-from gvm_stream.broker.status import WaitClock, Waiting
+from gvm_stream.broker.wait_clock import WaitClock, Waiting
 from gvm_stream.commands.cli import main
 from gvm_stream.common.processes.logs import ProcessLog
 from gvm_stream.runner.display import terminal
