@@ -119,24 +119,6 @@ class Config(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
         """Return the number of samples of each prompt in an evaluation, or in one during training."""
         return 1 if self.eval.temperature == 0 else self.eval.curve_samples if curve else self.eval.samples
 
-    def check_nccl(self) -> None:
-        """Raise ValueError if a learner on this host cannot send weights as it should."""
-        from gvm_stream.config.rules import engine
-
-        refuse(engine.nccl(self), ValueError)
-
-    def check_estimator(self, *, single: bool) -> None:
-        """Raise ValueError if the allocation is planned for another estimator. `single` is that of the advantage."""
-        from gvm_stream.config.rules import allocation
-
-        refuse(allocation.coefficient(self, single=single), ValueError)
-
-    def check_policy(self, max_cost: int | None) -> None:
-        """Raise ValueError if the allocation policy is incompatible with the other keys."""
-        from gvm_stream.config.rules import allocation
-
-        refuse(allocation.policy(self, max_cost), ValueError)
-
 
 class Derived(msgspec.Struct, frozen=True):
     """Numbers that follow from a configuration."""

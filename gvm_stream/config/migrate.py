@@ -36,6 +36,8 @@ def migrated(raw: Mapping[str, Any], path: Path) -> dict[str, Any]:
     if number == 1:
         values = dotted(sections)
         sections = merged(sections, nested(_numbered_recipe(values) | _judge_without_key(values, path.parent)))
+    if is_of_run(sections) and dotted(sections).get("run.recipe") == "recommended-5":  # a second name of the default
+        sections = merged(sections, nested({"run.recipe": "recommended"}))
     return sections
 
 

@@ -39,9 +39,9 @@ _ONE_ROLLOUT = {
 }
 _SMALL_STEPS = {"learner.aggregate": "token_mean", "learner.mini_batches": 8}
 
-DEFAULT_RECIPE = "recommended"
+DEFAULT_RECIPE = recommended.NAME
 RECIPES = {
-    **dict.fromkeys(recommended.NAMES, Recipe(recommended.DESCRIPTION, recommended.KEYS, recommended.fitted)),
+    recommended.NAME: Recipe(recommended.DESCRIPTION, recommended.KEYS, recommended.fitted),
     elimination_recipe.NAME: Recipe(elimination_recipe.DESCRIPTION, elimination_recipe.KEYS, elimination_recipe.fitted),
     "single": Recipe(
         "one rollout per prompt, few for solved and hopeless prompts, and many small steps on the accepted ones",
@@ -131,7 +131,7 @@ RECIPES = {
     ),
 }
 
-ADAPTING_RECIPES = (*recommended.NAMES, elimination_recipe.NAME, "single", "rloo")
+ADAPTING_RECIPES = (recommended.NAME, elimination_recipe.NAME, "single", "rloo")
 """The recipes that take a target. The others would no longer be the methods that they are named for."""
 BELONGS_TO = {
     "allocation.options": "allocation.policy",

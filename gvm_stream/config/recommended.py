@@ -12,7 +12,7 @@ from typing import Any
 from gvm_stream.config import elimination_recipe
 from gvm_stream.config.allocation import GROUP, LARGER_GROUP, OPTIONS, TARGET
 
-NAMES = ("recommended", "recommended-5")
+NAME = "recommended"
 DESCRIPTION = (
     "selected prompts, each sampled until its variance target is met, with a baseline from its estimated pass rate"
 )
@@ -56,7 +56,7 @@ def fitted(given: Mapping[str, Any]) -> dict[str, Any]:
 
 def departure(values: Mapping[str, Any]) -> str:
     """Return what a run with these dotted keys has in place of the default rule and why, or an empty string."""
-    if values.get("run.recipe") not in NAMES or values["allocation.policy"] == "adaptive":
+    if values.get("run.recipe") != NAME or values["allocation.policy"] == "adaptive":
         return ""
     causes = _keys_against_rule(values)
     chosen = ("allocation.policy", "allocation.coefficient", GROUP)

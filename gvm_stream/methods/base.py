@@ -17,7 +17,7 @@ from gvm_stream.allocator import ClosedGroup, OnlineAllocator, Scored, WorkItem
 from gvm_stream.allocator.arrays import Floats
 from gvm_stream.config import Config
 from gvm_stream.config.rules import refuse
-from gvm_stream.config.rules.learner import single_turn, whole_responses
+from gvm_stream.config.rules.learner import single_turn
 from gvm_stream.estimators.base import Advantage, Group
 from gvm_stream.estimators.losses import Loss, Responses
 from gvm_stream.sample import Int32, Sample, SampleGroup, SampleKey
@@ -220,7 +220,3 @@ class LearnerMethod(Method):
 
     def after_batch(self) -> None:
         """Take note that all optimiser steps of the batch are made."""
-
-    def require_whole_responses(self) -> None:
-        """Raise ValueError in a run with an environment, where a response may be several rows."""
-        refuse(whole_responses(self.config), ValueError)

@@ -158,7 +158,7 @@ def resumed(stored, first, changes, folder):
     return values_of(resumed_config(first | changes, match, InputFiles(folder), []))
 
 
-@pytest.mark.parametrize(("recipe", "steps"), [("recommended-5", 4), ("recommended-4", 2), ("single", 8)])
+@pytest.mark.parametrize(("recipe", "steps"), [("recommended", 4), ("recommended-4", 2), ("single", 8)])
 def test_a_rate_that_is_given_on_a_resume_changes_no_other_key(tmp_path, monkeypatch, recipe, steps):
     monkeypatch.setattr("gvm_stream.runner.setup.decisions.TINY", 0)
     first = {"model.path": str(EXAMPLE / "model"), "data.train": few_rows("train"), "run.dir": str(tmp_path)}

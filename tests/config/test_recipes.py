@@ -97,16 +97,16 @@ def test_an_empty_recipe_sets_no_key_of_the_method() -> None:
         ("recommended", "allocation.options.max_ratio=2", "allocation.policy", "elimination"),
         ("recommended", "learner.advantage_options.replay=0", "allocation.policy", "elimination"),
         ("recommended", "allocation.options.curriculum=0", "allocation.policy", "adaptive"),
-        ("recommended-5", "learner.advantage=rloo", "allocation.policy", "elimination"),
-        ("recommended-5", "allocation.max_rollouts=1", "allocation.rollouts_per_prompt", 1),
-        ("recommended-5", "learner.loss_options.high=0.3", "learner.loss", "ppo_clip"),
-        ("recommended-5", "learner.loss_options.weights=mask", "learner.loss", "pg"),
-        ("recommended-5", "learner.loss_options.cap=3", "learner.loss", "pg"),
-        ("recommended-5", "learner.lr=auto", "learner.merge_mini_batches", True),
-        ("recommended-5", "learner.lr=1e-5", "learner.merge_mini_batches", False),
-        ("recommended-5", "learner.mini_batches=4", "learner.merge_mini_batches", False),
-        ("recommended-5", "allocation.keep=2", "learner.advantage_options", {}),
-        ("recommended-5", "allocation.policy=uniform", "allocation.min_rollouts", 2),
+        ("recommended", "learner.advantage=rloo", "allocation.policy", "elimination"),
+        ("recommended", "allocation.max_rollouts=1", "allocation.rollouts_per_prompt", 1),
+        ("recommended", "learner.loss_options.high=0.3", "learner.loss", "ppo_clip"),
+        ("recommended", "learner.loss_options.weights=mask", "learner.loss", "pg"),
+        ("recommended", "learner.loss_options.cap=3", "learner.loss", "pg"),
+        ("recommended", "learner.lr=auto", "learner.merge_mini_batches", True),
+        ("recommended", "learner.lr=1e-5", "learner.merge_mini_batches", False),
+        ("recommended", "learner.mini_batches=4", "learner.merge_mini_batches", False),
+        ("recommended", "allocation.keep=2", "learner.advantage_options", {}),
+        ("recommended", "allocation.policy=uniform", "allocation.min_rollouts", 2),
         ("dapo", "sampling.max_tokens=20480", "verifier.overlong.buffer_tokens", 4096),
         ("dapo", "sampling.max_tokens=3", "verifier.overlong.buffer_tokens", 1),
         ("dapo", "eval.max_tokens=5", "verifier.overlong.buffer_tokens", 5),
@@ -174,7 +174,7 @@ def test_an_unknown_recipe_is_refused_with_the_nearest(name: str, hint: str) -> 
 
 @pytest.mark.parametrize(("given", "coefficient"), [((), "raft"), (("allocation.coefficient=reinforce",), "reinforce")])
 def test_the_default_recipe_plans_its_groups_for_a_given_raft_advantage(given, coefficient) -> None:
-    allocation = with_recipe("recommended-5", "learner.advantage=raft", *given).allocation
+    allocation = with_recipe("recommended", "learner.advantage=raft", *given).allocation
     assert (allocation.policy, allocation.coefficient) == ("elimination", coefficient)
 
 
@@ -248,7 +248,7 @@ def test_a_stored_run_keeps_its_keys_although_its_recipe_has_changed(tmp_path: P
 
 
 def test_a_stored_run_of_the_default_keeps_the_loss_without_a_trust_region_until_another_is_given(tmp_path) -> None:
-    stored(with_recipe("recommended-5", "learner.loss=pg"), tmp_path)
+    stored(with_recipe("recommended", "learner.loss=pg"), tmp_path)
     assert load_config(tmp_path, ["run.steps=999", "allocation.max_lag=8"]).learner.loss == "pg"
     assert load_config(tmp_path, ["learner.loss=ppo_clip"]).learner.loss == "ppo_clip"
 

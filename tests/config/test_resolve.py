@@ -53,7 +53,7 @@ def store(resolved, folder, *, recorded=True):
 @pytest.mark.parametrize("recorded", [True, False])
 @pytest.mark.parametrize(
     "recipe",
-    effort(["recommended-5", "recommended-4", "dapo"], ["", *sorted(RECIPES.keys() - {"distill", "recommended"})]),
+    effort(["recommended", "recommended-4", "dapo"], ["", *sorted(RECIPES.keys() - {"distill", "recommended"})]),
 )
 def test_a_change_on_a_resume_gives_what_it_gives_at_the_start(file, recipe, recorded):
     compared, plain = 0, load_config(file, {"run.recipe": recipe})

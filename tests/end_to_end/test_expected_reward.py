@@ -91,12 +91,12 @@ def whole_run(keys, shares, wrong_verdicts, policy, batches=100, seed=0):
 @pytest.mark.parametrize("task", GUESSES)
 def test_a_whole_run_of_adaptive_ends_at_the_best_answer(task):
     keys = {"allocation.objective": "mean"} if task == "a guess between two" else {}
-    assert whole_run({"run.recipe": "recommended-5"} | keys, *GUESSES[task]) > 0.9
+    assert whole_run({"run.recipe": "recommended"} | keys, *GUESSES[task]) > 0.9
 
 
 def test_the_root_of_the_pass_rate_keeps_a_close_second_guess():
     best = 0.6**2 / (0.6**2 + 0.4**2)  # maximises 0.6 sqrt(p) + 0.4 sqrt(1 - p)
-    ends = [whole_run({"run.recipe": "recommended-5"}, *GUESSES["a guess between two"], seed=seed) for seed in range(4)]
+    ends = [whole_run({"run.recipe": "recommended"}, *GUESSES["a guess between two"], seed=seed) for seed in range(4)]
     assert np.mean(ends) == pytest.approx(best, abs=0.08)  # a single run has a standard deviation of 0.05
 
 

@@ -66,7 +66,7 @@ def machine(name, count, size, gib=0):
 def drafted(gpus, engine, *given, prompts=8192):
     """Return the draft for prompts of up to 256 tokens and responses of up to 1,024."""
     draft = Draft("run.toml", [f"model.path={ROOT}/examples/arithmetic/model", "data.train=rows.jsonl", *given])
-    earlier = {"run.recipe": "recommended-5", "data.max_prompt_tokens": 256, "sampling.max_tokens": 1024}
+    earlier = {"run.recipe": "recommended", "data.max_prompt_tokens": 256, "sampling.max_tokens": 1024}
     earlier |= {"producer.engine": engine, "producer.device": "cuda", "learner.device": "cuda"}
     for key, value in (earlier | {"learner.gradient_checkpointing": True}).items():
         draft.decide(key, value, "")

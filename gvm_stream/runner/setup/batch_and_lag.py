@@ -105,7 +105,7 @@ def _lag_that_learns_fastest(draft: Draft, gpus: Sequence[Gpu]) -> int:
 
 
 def greatest_lag(config: Config) -> int:
-    is_default = config.run.recipe in recommended.NAMES and config.learner.loss == "ppo_clip"
+    is_default = config.run.recipe == recommended.NAME and config.learner.loss == "ppo_clip"
     steps = MAX_STALE_STEPS_OF_DEFAULT if is_default else MAX_STALE_STEPS
     return max(1, min(MAX_LAG, steps // config.learner.mini_batches))
 
