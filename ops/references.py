@@ -21,7 +21,7 @@ from msgspec import inspect as types
 
 from gvm_stream.allocator.policies import POLICIES
 from gvm_stream.config import Config
-from gvm_stream.config.dotted_keys import OF_NEW_RUN, implied_keys
+from gvm_stream.config.dotted_keys import implied_keys
 from gvm_stream.config.printing import meanings_of
 from gvm_stream.config.sizes import BATCH_ROLLOUTS, LARGEST
 from gvm_stream.estimators.advantages import ADVANTAGES
@@ -375,7 +375,7 @@ def choices(kind: types.Type) -> list[str]:
 
 def default_of(field: types.Field, key: str) -> str:
     default = field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory()
-    default = (OF_NEW_RUN | implied_keys({})).get(key, default)
+    default = implied_keys({}).get(key, default)
     return "required" if field.required else "not set" if default is None else f"`{toml(default)}`"
 
 

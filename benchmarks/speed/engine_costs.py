@@ -82,8 +82,8 @@ def measure(model: ModelSection, kind: str, weights: str) -> dict[str, dict[str,
         model=model,
         data=DataSection(train="unused", max_prompt_tokens=80),
         sampling=SamplingSection(max_tokens=TOKENS),
-        producer=ProducerSection(engine=kind, weights=weights, slots=PROMPTS),
-        learner=LearnerSection(lora_rank=16),
+        producer=ProducerSection(engine=kind, weights=weights, slots=PROMPTS, device="cpu"),
+        learner=LearnerSection(lora_rank=16, device="cpu"),
     )
     with closing(prepare_engine(config, "benchmark")[0]()) as engine, TemporaryDirectory() as folder:
         found = {"update": time_updates(config, engine, Path(folder)), "plain": time_generation(config, engine, 10)}

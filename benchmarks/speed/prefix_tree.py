@@ -35,7 +35,7 @@ def step(case: str, way: str) -> dict[str, float]:
     if way == "rows":
         forward_backward.why_rows = lambda *_: "for comparison"
     rng, model = np.random.default_rng(0), ModelSection(path="HuggingFaceTB/SmolLM2-135M-Instruct")
-    learner = LearnerSection(measure_every=0, max_logprob_mismatch=100, lr=1e-9)
+    learner = LearnerSection(measure_every=0, max_logprob_mismatch=100, lr=1e-9, mini_batches=1, device="cpu")
     config = Config(model=model, data=DataSection(train="-"), learner=learner)
     trainer = Trainer(config, load_model(model.path, "float32", "cpu"))
 

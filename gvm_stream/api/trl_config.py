@@ -16,7 +16,7 @@ from gvm_stream.api.arguments import Findings, shown
 from gvm_stream.config import BUDGETS, AllocationSection, LearnerSection, SamplingSection, TrackerName
 from gvm_stream.config.allocation import GROUP, TARGET
 from gvm_stream.config.dotted_keys import dotted, nested
-from gvm_stream.config.recipes import RECIPES, recipe_keys
+from gvm_stream.config.recipes import PLAIN, RECIPES, recipe_keys
 from gvm_stream.config.trl_fields import AFFECT_RESULT, IGNORED, RENAMED, TRL_NAMES, UNSUPPORTED, GrpoArguments
 from gvm_stream.config.wording import Detail
 from gvm_stream.models.dtypes import runs_in_float16
@@ -497,7 +497,7 @@ def _stated_group(args: object, own: Mapping[str, object]) -> dict[str, object]:
 def _planned_group(given: Mapping[str, Any]) -> GroupOfCall:
     """Return the groups of a run with these keys, whose values need not be valid."""
     recipe = recipe_keys(dotted(nested(given)))
-    keys = {**recipe, **given}
+    keys = {**PLAIN, **recipe, **given}
     names = ("rollouts_per_prompt", "min_rollouts", "variance_target")
     sizes = {name: keys[key] for name in names if (key := f"allocation.{name}") in keys}
     try:

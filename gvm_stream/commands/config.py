@@ -68,10 +68,10 @@ def _differences(config: Config, of_host: Collection[str]) -> tuple[dict[str, An
 
     from gvm_stream.config import Config
     from gvm_stream.config.dotted_keys import defaults, own_keys, values_of
-    from gvm_stream.config.recipes import recipe_keys
+    from gvm_stream.config.recipes import PLAIN, recipe_keys
 
     values = values_of(config)
-    own, recipe = own_keys(values), recipe_keys(values)
+    own, recipe = own_keys(values), PLAIN | recipe_keys(values)
     automatic = {**msgspec.structs.asdict(config), "model": msgspec.structs.replace(config.model, dtype="auto")}
     left_out = {*of_host, "model.dtype"} if Config(**automatic) == config else of_host
     own = {key: value for key, value in own.items() if key not in left_out}

@@ -13,7 +13,7 @@ LARGER_GROUP = 4
 
 
 class AllocationSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    policy: str = "neyman"
+    policy: str = "adaptive"
     """Policy that decides how many rollouts each prompt gets: adaptive, elimination, uniform, neyman, cochran, gvm,
     raft_risk, rollout_gdro, prompt_gdro, knapsack, dapo, vade, cures, mmr1, vi_curl, gvm_two_stage, reinforce_ada_pos,
     reinforce_ada_balance, reinforce_ada_est (docs/policies.md), or a class of your own as module:Class."""
@@ -35,7 +35,7 @@ class AllocationSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknow
     prompts_per_step: Annotated[int, Meta(ge=1)] = 32
     """Number of prompts (groups) in a training batch. If the adaptive rule chooses the mean group size, this number
     varies, and the number of rollouts stays."""
-    rollouts_per_prompt: Annotated[float, Meta(ge=1)] = 8.0
+    rollouts_per_prompt: Annotated[float, Meta(ge=1)] = 2.0
     """Mean number of rollouts per prompt. Times prompts_per_step, it is the budget of a step. It is also the size of
     the equal groups that a variance target refers to."""
     variance_target: Annotated[float, Meta(ge=0)] = 0.0
@@ -58,8 +58,9 @@ class AllocationSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknow
     prompt_token_cost: Annotated[float, Meta(ge=0)] = 0.1
     """Cost of a prompt token, counted once per group, in generated tokens: reading is cheaper than writing. Used by
     policies that choose how many prompts share a batch."""
-    min_rollouts: Annotated[int, Meta(ge=1)] = 2
-    """Smallest number of rollouts of a group. Leave-one-out needs 2. Under `adaptive`, the default is 1."""
+    min_rollouts: Annotated[int, Meta(ge=1)] = 1
+    """Smallest number of rollouts of a group. Leave-one-out needs 2, which is the default under policies other than
+    `adaptive`."""
     max_rollouts: Annotated[int, Meta(ge=1, le=1_000_000)] = 32
     """Largest number of rollouts of a group. With variance_target, the default grows to four times the size of equal
     groups that would meet the target. A recipe raises it for a large rollouts_per_prompt."""

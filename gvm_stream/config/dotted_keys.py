@@ -10,12 +10,10 @@ import msgspec
 
 from gvm_stream.config import BUDGETS, UNLIMITED_STEPS, Config, ModelSection
 from gvm_stream.config.learner import MUON_FACTOR
-from gvm_stream.config.recipes import DEFAULT_RECIPE, recipe_keys, target_keys
+from gvm_stream.config.recipes import PLAIN, recipe_keys, target_keys
 
 REWARD_KEYS = tuple(f"verifier.{name}" for name in ("kind", "weights", "function", "judge", "reward_model"))
 """Beginnings of the keys that name a reward. Without any, the reward of an agent is what it returns."""
-OF_NEW_RUN = {"run.recipe": DEFAULT_RECIPE, "learner.lr": "auto", "learner.device": "auto", "producer.device": "auto"}
-"""Defaults that stand for a choice. A section that is made by itself has a plain value there."""
 
 
 def dotted(raw: Mapping[str, Any], section: type[msgspec.Struct] = Config) -> dict[str, Any]:
@@ -49,7 +47,7 @@ def defaults() -> Mapping[str, Any]:
     """Return the default of every key as JSON has it, and an empty `model.path`."""
     sections = {field.name: field.default for field in msgspec.structs.fields(Config)}
     sections["model"] = ModelSection(path="")
-    return dotted(msgspec.json.decode(msgspec.json.encode(sections))) | OF_NEW_RUN
+    return dotted(msgspec.json.decode(msgspec.json.encode(sections)))
 
 
 @functools.cache
@@ -65,20 +63,20 @@ def merged(below: dict[str, Any], above: dict[str, Any]) -> dict[str, Any]:
 
 def implied_keys(given: Mapping[str, Any]) -> dict[str, Any]:
     """Return the values that keys have in place of their defaults, because of the recipe or other keys in `given`."""
-    keys = recipe_keys(given)
+    keys = PLAIN | recipe_keys(given)
     keys |= target_keys({**keys, **given})
     if any(given.get(f"run.{key}") for key in BUDGETS):
         keys["run.steps"] = UNLIMITED_STEPS
     if given.get("learner.optimizer") == "muon" and isinstance(rate := given.get("learner.muon_lr"), int | float):
         keys["learner.lr"] = rate / MUON_FACTOR  # for the weights that Muon does not train
-    if {**keys, **given}.get("learner.lr", "auto") == "auto" and has_end({**keys, **given}):
-        keys["learner.schedule"] = "linear"  # at a constant rate, the noise of the last steps stays in the model
+    if {**keys, **given}.get("learner.lr", "auto") != "auto" or not has_end({**keys, **given}):
+        keys["learner.schedule"] = "constant"  # otherwise it decays, or the noise of the last steps stays in the model
     if given.get("producer.engine_options"):
         keys["producer.engine"] = "vllm"
-    if given.get("eval.temperature", "auto") == "auto":
-        keys["eval.greedy"] = True
-    if "eval.prompts" not in given:
-        keys["eval.fit_to_time"] = True
+    if given.get("eval.temperature", "auto") != "auto":
+        keys["eval.greedy"] = False
+    if "eval.prompts" in given:
+        keys["eval.fit_to_time"] = False
     if given.get("environment.agent") and not any(key.startswith(REWARD_KEYS) for key in given):
         keys["verifier.kind"] = "agent"
     return keys

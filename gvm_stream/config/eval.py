@@ -20,10 +20,10 @@ class EvalSection(Section, frozen=True, kw_only=True, forbid_unknown_fields=True
     """Samples of each prompt in the evaluations during training."""
     temperature: Annotated[float, Meta(ge=0)] | Literal["auto"] = "auto"
     """Temperature of evaluations. 0: greedy, one sample a prompt. auto: sampling.temperature."""
-    greedy: bool = False
+    greedy: bool = True
     """Whether the evaluations before and after training also decode each prompt greedily. The default is false if you
     set eval.temperature."""
-    fit_to_time: bool = False
+    fit_to_time: bool = True
     """Whether evaluations take fewer than eval.prompts if their measured time would exceed a quarter of
     run.max_seconds. The default is false if you set eval.prompts."""
     top_p: Annotated[float, Meta(gt=0, le=1)] = 1.0

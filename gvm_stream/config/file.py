@@ -19,7 +19,7 @@ import msgspec
 from gvm_stream.common.files import decode_text, read_limited, with_own_inputs
 from gvm_stream.config import Config
 from gvm_stream.config.credentials import referenced, require_no_secrets
-from gvm_stream.config.dotted_keys import OF_NEW_RUN, dotted, implied_keys, merged, nested, values_of
+from gvm_stream.config.dotted_keys import dotted, implied_keys, merged, nested, values_of
 from gvm_stream.config.engine import ENGINE, host_engine
 from gvm_stream.config.error_messages import MAX_UNKNOWN, not_finite, unknown_keys, validation_message
 from gvm_stream.config.limits import MAX_BYTES, TOO_DEEP, check_limits, from_toml
@@ -196,7 +196,7 @@ def parse_config(raw: dict[str, Any], source: str, overrides: AnyOverrides = (),
     check_recipe(name if with_recipe else new.get("run.recipe"), place("run.recipe"))
     recipe = recipe_keys(explicit) if with_recipe else {}
     if with_recipe:
-        raw = merged(copy.deepcopy(nested(OF_NEW_RUN | implied_keys(explicit))), raw)
+        raw = merged(copy.deepcopy(nested(implied_keys(explicit))), raw)
     try:
         config = msgspec.convert(raw, Config)
     except msgspec.ValidationError as error:

@@ -37,7 +37,7 @@ class LearnerSection(msgspec.Struct, frozen=True, dict=True, kw_only=True, forbi
     mixed_only, to train only on groups with a success and a failure; allocated: failed; posterior: failed, threshold,
     graded, replay; order_stat: size, top; opob and otb: cap; dypo: share, beta; poise: decay, penalty; brpo: budgets,
     prior (linear, uniform, base), samples, text, answer_tokens."""
-    loss: str = "pg"
+    loss: str = "ppo_clip"
     """Loss term of each token: pg, ppo_clip (RAFT++ with advantage raft), cispo, gspo, holder, gvpo, delightful, r2vpo,
     rspo (for mixtures of experts), or a class of your own as module:Class. With learner.teacher: distill,
     distill_top_k, pg_top_k."""
@@ -78,12 +78,13 @@ class LearnerSection(msgspec.Struct, frozen=True, dict=True, kw_only=True, forbi
     much noise; k2: the same of each token, given those before it; k3: KL(start || policy) of each token, as in GRPO."""
     entropy_bonus: Annotated[float, Meta(ge=0)] = 0.0
     """Weight of the policy's entropy at every token, which is subtracted from the loss. 0 means no bonus."""
-    mini_batches: Annotated[int, Meta(ge=1)] = 1
+    mini_batches: Annotated[int, Meta(ge=1)] = 4
     """Number of optimiser steps per batch. Each step uses the same number of prompts, drawn at random unless some share
     long prefixes. The more steps, the lower the learning rates should be."""
-    merge_mini_batches: bool = False
+    merge_mini_batches: bool = True
     """Make fewer optimiser steps than `mini_batches` if the lag would otherwise lower a measured learning rate, or if
-    computing the prompts' common prefix in more than two would add over a tenth to the batch's tokens."""
+    computing the prompts' common prefix in more than two would add over a tenth to the batch's tokens. The default is
+    false if you set lr or mini_batches."""
     split_groups: bool = False
     """Deal single rollouts to the mini-batches, as TRL does, and not whole groups. A batch can then have more optimiser
     steps than prompts."""
@@ -94,7 +95,7 @@ class LearnerSection(msgspec.Struct, frozen=True, dict=True, kw_only=True, forbi
     optimizer_options: dict[str, Any] = {}
     """Further arguments of an optimiser that is given as module:Class. Its learning rate and weight decay are lr and
     weight_decay."""
-    lr: Annotated[float, Meta(gt=0)] | Literal["auto"] = 1e-6
+    lr: Annotated[float, Meta(gt=0)] | Literal["auto"] = "auto"
     """Learning rate of AdamW, or of the optimiser given as module:Class. auto: the learner measures it, from how far
     its updates move the policy."""
     muon_lr: Annotated[float, Meta(gt=0)] = 1e-4
@@ -126,9 +127,10 @@ class LearnerSection(msgspec.Struct, frozen=True, dict=True, kw_only=True, forbi
     """Weight decay of AdamW. It does not apply to norms, biases and embeddings."""
     warmup_steps: Annotated[int, Meta(ge=0)] | Annotated[float, Meta(gt=0, lt=1)] = 0
     """Number of optimiser steps of linear warm-up, or below 1 their share of the run."""
-    schedule: Literal["constant", "linear", "cosine"] = "constant"
+    schedule: Literal["constant", "linear", "cosine"] = "linear"
     """Learning rate after the warm-up: constant, or a line or half a cosine that reaches min_lr_ratio at the end of the
-    run. Under a budget, that end is estimated again for every batch."""
+    run. Under a budget, that end is estimated again for every batch. The default is constant if you set lr, or if the
+    run has no end."""
     min_lr_ratio: Annotated[float, Meta(ge=0, le=1)] = 0.0
     """Share of the learning rate at which a linear or cosine schedule ends."""
     ess_scaling: Annotated[float, Meta(ge=0, le=1)] = 0.0
@@ -153,10 +155,10 @@ class LearnerSection(msgspec.Struct, frozen=True, dict=True, kw_only=True, forbi
     measure_every: Annotated[int, Meta(ge=0)] = 10
     """Number of batches between measurements of the gradient's noise. It also sets the share of the run's time for
     measuring the sampling variance, which is 0.3 divided by it. 0 turns both off."""
-    max_grad_norm: Annotated[float, Meta(gt=0)] | Literal["auto"] = 1.0
+    max_grad_norm: Annotated[float, Meta(gt=0)] | Literal["auto"] = "auto"
     """Gradient norm above which gradients are clipped. auto: five times the median norm of the last 50 updates, or of
-    those on the same outcomes if that is higher, so that only outliers are clipped; the default recipe chooses that.
-    The reported norm is that before clipping."""
+    those on the same outcomes if that is higher, so that only outliers are clipped. The reported norm is that before
+    clipping."""
     micro_batch_tokens: Annotated[int, Meta(ge=1)] = 8192
     """Largest number of tokens that one forward and backward pass computes: padding counts, and a shared prefix counts
     once. A longer sample has a pass of its own."""
@@ -184,7 +186,7 @@ class LearnerSection(msgspec.Struct, frozen=True, dict=True, kw_only=True, forbi
     reduce_gradients: Literal["auto", "step", "pass"] = "auto"
     """When several ranks add up their gradients: after every pass, or once a step, for which each keeps 4 bytes a
     trained parameter. auto: once a step with LoRA, and on GPUs that have room for it."""
-    device: Annotated[str, Meta(pattern=DEVICE)] = "cpu"
+    device: Annotated[str, Meta(pattern=DEVICE)] = "auto"
     """torch device of the learner. auto: a GPU if there is one."""
     threads: Annotated[int, Meta(ge=1)] = 1
     """Number of torch threads of the learner on a CPU, or with offload_state."""

@@ -1,7 +1,7 @@
 """Brings the config.json of a stored run to today's format, with the values that the run had.
 
-A key that a file lacks gets the plain value of its section, and never what a new run would choose. To change such a
-value or to remove a key, raise `FORMAT` and add a step here.
+A key that a file lacks gets the value that it stood for, and never what a new run would choose. So a key whose default
+changes needs an entry in `WITHOUT_KEY`. To remove a key, raise `FORMAT` and add a step here.
 """
 
 from __future__ import annotations
@@ -18,6 +18,23 @@ from gvm_stream.errors import ConfigError
 FORMAT = 2
 """Files of format 1 have no number."""
 JUDGE_KEY = "verifier.judge.api_key_env"
+WITHOUT_KEY = {
+    "run.recipe": "",
+    "allocation.policy": "neyman",
+    "allocation.rollouts_per_prompt": 8.0,
+    "allocation.min_rollouts": 2,
+    "producer.device": "cpu",
+    "learner.device": "cpu",
+    "learner.loss": "pg",
+    "learner.lr": 1e-6,
+    "learner.schedule": "constant",
+    "learner.mini_batches": 1,
+    "learner.merge_mini_batches": False,
+    "learner.max_grad_norm": 1.0,
+    "eval.greedy": False,
+    "eval.fit_to_time": False,
+}
+"""What a run did whose file lacks these keys. For any other key, that is its default."""
 
 
 def is_of_run(raw: Mapping[str, Any]) -> bool:
@@ -36,8 +53,14 @@ def migrated(raw: Mapping[str, Any], path: Path) -> dict[str, Any]:
     if number == 1:
         values = dotted(sections)
         sections = merged(sections, nested(_numbered_recipe(values) | _judge_without_key(values, path.parent)))
-    if is_of_run(sections) and dotted(sections).get("run.recipe") == "recommended-5":  # a second name of the default
-        sections = merged(sections, nested({"run.recipe": "recommended"}))
+    return completed(sections) if is_of_run(sections) else sections
+
+
+def completed(sections: dict[str, Any]) -> dict[str, Any]:
+    """Return the configuration of a run, as its config.json or its report has it, with today's keys and names."""
+    sections = merged(nested(WITHOUT_KEY), sections)
+    if dotted(sections).get("run.recipe") == "recommended-5":  # a second name of the default
+        return merged(sections, nested({"run.recipe": "recommended"}))
     return sections
 
 

@@ -29,7 +29,7 @@ class ProducerSection(Section, frozen=True, dict=True, kw_only=True, forbid_unkn
     room for three versions. It also holds the base model that they quantise. Empty: the folder for temporary files."""
     slots: Annotated[int, Meta(ge=1)] = 256
     """Largest number of rollouts that a producer generates at the same time."""
-    device: Annotated[str, Meta(pattern=DEVICE)] = "cpu"
+    device: Annotated[str, Meta(pattern=DEVICE)] = "auto"
     """torch device of the engine. auto: a GPU if there is one."""
     threads: Annotated[int, Meta(ge=1)] = 1
     """Number of torch threads of the engine on a CPU."""

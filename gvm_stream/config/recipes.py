@@ -23,6 +23,17 @@ class Recipe(NamedTuple):
     """Returns the keys as they go with the given ones, if that changes them."""
 
 
+PLAIN = {
+    "allocation.policy": "neyman",
+    "allocation.rollouts_per_prompt": 8.0,
+    "allocation.min_rollouts": 2,
+    "learner.loss": "pg",
+    "learner.mini_batches": 1,
+    "learner.merge_mini_batches": False,
+    "learner.max_grad_norm": 1.0,
+}
+"""Values of the keys that a recipe leaves open. Their defaults are tuned for the default recipe, and would turn a
+published method into another one."""
 _RAFT_PP = {
     "allocation.coefficient": "raft",
     "allocation.min_rollouts": 1,
@@ -225,7 +236,7 @@ def target_keys(keys: Mapping[str, Any]) -> dict[str, Any]:
     """Return the bounds on group sizes that go with these keys, whose values need not be valid."""
     target = keys.get(TARGET)
     least = {"allocation.min_rollouts": 1} if keys.get("allocation.policy") == "adaptive" else {}
-    rollouts = keys.get("allocation.rollouts_per_prompt", AllocationSection().rollouts_per_prompt)
+    rollouts = keys["allocation.rollouts_per_prompt"]
     if not (target and isinstance(target, int | float) and isinstance(rollouts, int | float)):
         return least
     from gvm_stream.allocator.budget import TARGET_RANGE, max_rollouts_for  # imports numpy

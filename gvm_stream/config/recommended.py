@@ -10,23 +10,26 @@ from collections.abc import Mapping
 from typing import Any
 
 from gvm_stream.config import elimination_recipe
-from gvm_stream.config.allocation import GROUP, LARGER_GROUP, OPTIONS, TARGET
+from gvm_stream.config.allocation import GROUP, LARGER_GROUP, OPTIONS, TARGET, AllocationSection
+from gvm_stream.config.learner import LearnerSection
 
 NAME = "recommended"
 DESCRIPTION = (
     "selected prompts, each sampled until its variance target is met, with a baseline from its estimated pass rate"
 )
+_ALLOCATION, _LEARNER = AllocationSection(), LearnerSection()
 KEYS: dict[str, Any] = {
-    "allocation.policy": "adaptive",
+    "allocation.policy": _ALLOCATION.policy,
     OPTIONS: {"keep_size": False},  # so that a printed configuration, which has every size, means the same
-    "allocation.coefficient": "rloo",
-    GROUP: 2,
-    "learner.advantage": "allocated",
-    "learner.loss": "ppo_clip",
-    "learner.aggregate": "seq_sum",
-    "learner.mini_batches": 4,
-    "learner.max_grad_norm": "auto",  # summed over tokens, usual norms are far above 1
+    "allocation.coefficient": _ALLOCATION.coefficient,
+    GROUP: _ALLOCATION.rollouts_per_prompt,
+    "learner.advantage": _LEARNER.advantage,
+    "learner.loss": _LEARNER.loss,
+    "learner.aggregate": _LEARNER.aggregate,
+    "learner.mini_batches": _LEARNER.mini_batches,
+    "learner.max_grad_norm": _LEARNER.max_grad_norm,  # summed over tokens, usual norms are far above 1
 }
+"""The recipe has the defaults of the keys."""
 _WITH_RULE: dict[str, tuple[object, ...]] = {
     "learner.advantage": ("allocated",),
     "allocation.coefficient": ("rloo",),

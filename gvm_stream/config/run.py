@@ -45,7 +45,7 @@ class RunSection(Section, frozen=True, kw_only=True, forbid_unknown_fields=True)
     """Budget of groups, in multiples of the number of training prompts. 0 means none."""
     target_accuracy: Annotated[float, Meta(ge=0, le=1)] = 0.0
     """Held-out accuracy at which the run is finished. 0 means none."""
-    recipe: str = ""
+    recipe: str = "recommended"
     """Name of a set of keys that belong together, such as grpo. Keys that are given explicitly win. An empty name sets
     none, for a method that you put together yourself."""
     methods: tuple[str, ...] = ()

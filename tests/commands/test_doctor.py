@@ -26,6 +26,7 @@ from gvm_stream.stream.sizing.disk_needs import rollout_bytes
 from gvm_stream.stream.sizing.memory_needs import Shape
 from tests.support import ROOT, forks
 from tests.support.doubles import mounted
+from tests.support.plain import plain_settings
 from tests.support.stream_processes import free_address
 
 EXAMPLE = ROOT / "examples" / "arithmetic.toml"
@@ -384,15 +385,17 @@ def test_an_engine_that_is_not_installed_fails_with_the_command(monkeypatch: pyt
         raise PackageNotFoundError(name)
 
     monkeypatch.setattr("gvm_stream.dependencies.installed.version", missing)
-    finding = engines.engine(ProducerSection(engine="vllm"))
+    finding = engines.engine(plain_settings(ProducerSection, engine="vllm"))
     assert (finding.result, finding.found) == ("fail", 'producer.engine = "vllm", and vLLM is not installed')
     assert ".[vllm]" in finding.advice
-    assert engines.engine(ProducerSection()).result == "ok"
+    assert engines.engine(plain_settings(ProducerSection)).result == "ok"
 
 
 def test_servers_that_do_not_answer_or_are_something_else_are_named(taken: int) -> None:
     nobody = free_address().replace("tcp", "http")
-    finding = engines.engine(ProducerSection(engine="vllm-server", servers=(nobody, f"http://127.0.0.1:{taken}")))
+    finding = engines.engine(
+        plain_settings(ProducerSection, engine="vllm-server", servers=(nobody, f"http://127.0.0.1:{taken}"))
+    )
     assert finding.result == "fail"
     assert f"no vLLM at {nobody} (" in finding.found
     assert f", http://127.0.0.1:{taken} (" in finding.found

@@ -25,6 +25,7 @@ from gvm_stream.verify.parts.judge import Judge
 from gvm_stream.verify.python_and_http import http_service
 from gvm_stream.verify.verdict import VerifyItem
 from tests.support.made_up_secret import server
+from tests.support.plain import plain_settings
 
 MIB, OFFERED = 1 << 20, 200
 ITEM = VerifyItem(answer="1", response="1")
@@ -87,7 +88,7 @@ def teacher(url):
 
 
 def doctor(url):
-    return engine(ProducerSection(engine="vllm-server", servers=(url,)))
+    return engine(plain_settings(ProducerSection, engine="vllm-server", servers=(url,)))
 
 
 @pytest.mark.filterwarnings("ignore:Async generator 'httpcore2:ResourceWarning")  # httpx2 leaves it to trio to close

@@ -18,6 +18,7 @@ from gvm_stream.config.synonyms import SYNONYMS
 from gvm_stream.errors import ConfigError
 from gvm_stream.stream.protocol.shared_config import OPEN_DTYPE, SHARED_KEYS, shared_config_of
 from tests.support import ROOT
+from tests.support.plain import plain_settings
 
 REPOSITORY = ROOT
 SHIPPED = sorted(REPOSITORY.glob("examples/*.toml"))
@@ -301,7 +302,8 @@ texts = st.text(st.characters(codec="utf-8"), max_size=20)
 def test_documented_configuration_reads_back_the_same(
     tmp_path_factory: pytest.TempPathFactory, text: str, options: Raw
 ) -> None:
-    config = Config(
+    config = plain_settings(
+        Config,
         model=ModelSection(path=text + "m"),
         data=DataSection(
             source="reasoning_gym", system=text, reasoning_gym=ReasoningGymSection(task="t", options=options)
@@ -376,8 +378,11 @@ def test_a_program_under_test_must_have_less_time_than_its_verdict() -> None:
     [("cpu", {}, "float32"), ("cuda", {}, "bfloat16"), ("cuda", {"dtype": "float32"}, "float32")],
 )
 def test_the_type_follows_the_learners_device_unless_it_is_named(device, given, expected):
-    config = Config(
-        model=ModelSection(path="-", **given), data=DataSection(train="-"), learner=LearnerSection(device=device)
+    config = plain_settings(
+        Config,
+        model=ModelSection(path="-", **given),
+        data=DataSection(train="-"),
+        learner=plain_settings(LearnerSection, device=device),
     )
     assert config.model.dtype == expected
 

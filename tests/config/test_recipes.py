@@ -11,14 +11,16 @@ from gvm_stream.allocator import OnlineAllocator, Scored
 from gvm_stream.commands.cli import main
 from gvm_stream.config import AllocationSection, Config
 from gvm_stream.config.allocator_settings import allocator_settings
-from gvm_stream.config.dotted_keys import values_of
+from gvm_stream.config.dotted_keys import defaults, implied_keys, values_of
 from gvm_stream.config.file import load_config, parse_config, written
+from gvm_stream.config.learner import LearnerSection
 from gvm_stream.config.recipes import RECIPES
 from gvm_stream.config.rules.unused import unused_keys
 from gvm_stream.errors import ConfigError
 from gvm_stream.runner.setup.decisions import decide
 from tests.support import ROOT
 from tests.support.matrix.short_run import train
+from tests.support.plain import plain_settings
 
 EXAMPLE = ROOT / "examples" / "arithmetic.toml"
 
@@ -65,7 +67,11 @@ def test_a_recipe_with_fixed_groups_gives_every_prompt_the_same(name: str, sizes
 
 def test_an_empty_recipe_sets_no_key_of_the_method() -> None:
     config = parse_config({"model": {"path": "m"}, "data": {"train": "t"}, "run": {"recipe": ""}}, "a.toml")
-    assert (config.allocation, config.learner.loss, config.learner.lr) == (AllocationSection(), "pg", "auto")
+    assert (config.allocation, config.learner.loss, config.learner.lr) == (
+        plain_settings(AllocationSection),
+        "pg",
+        "auto",
+    )
 
 
 @pytest.mark.parametrize(
@@ -228,8 +234,10 @@ def test_the_differences_say_which_keys_come_from_the_recipe(tmp_path: Path, cap
     assert '\n# from the recipe: advantage = "rloo"\n' in capsys.readouterr().out
     main(["config", folder, "--diff", "--json"])
     shown = json.loads(capsys.readouterr().out)
-    assert shown["from_recipe"] == ["allocation.policy", "allocation.rollouts_per_prompt", "learner.advantage"]
-    assert shown["config"]["learner"] == {"advantage": "rloo", "micro_batch_tokens": 4096, "device": "cpu"}
+    of_recipe = {"advantage": "rloo", "loss": "pg", "mini_batches": 1, "merge_mini_batches": False, "max_grad_norm": 1}
+    of_groups = ["allocation.policy", "allocation.rollouts_per_prompt", "allocation.min_rollouts"]
+    assert shown["from_recipe"] == [*of_groups, *(f"learner.{name}" for name in of_recipe)]
+    assert shown["config"]["learner"] == of_recipe | {"micro_batch_tokens": 4096, "device": "cpu"}
     assert list(shown["config"]["model"]) == ["path"]
 
 
@@ -251,6 +259,12 @@ def test_a_stored_run_of_the_default_keeps_the_loss_without_a_trust_region_until
     stored(with_recipe("recommended", "learner.loss=pg"), tmp_path)
     assert load_config(tmp_path, ["run.steps=999", "allocation.max_lag=8"]).learner.loss == "pg"
     assert load_config(tmp_path, ["learner.loss=ppo_clip"]).learner.loss == "ppo_clip"
+
+
+def test_a_run_without_keys_has_the_declared_defaults() -> None:
+    implied = {key: value for key, value in implied_keys({}).items() if key != "allocation.options"}
+    assert implied == {key: defaults()[key] for key in implied}
+    assert (LearnerSection().loss, LearnerSection().lr) == ("ppo_clip", "auto")
 
 
 def test_the_example_has_the_method_that_init_chooses() -> None:

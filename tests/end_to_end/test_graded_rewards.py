@@ -22,6 +22,7 @@ from gvm_stream.learner.trainer import Trainer
 from tests.support import training as small
 from tests.support.allocator_host import run_steps
 from tests.support.effort import effort
+from tests.support.plain import plain_settings
 
 IDS = [str(i) for i in range(24)]
 RATES = np.tile([0.0, 0.2, 0.5, 1.0], 6)
@@ -130,7 +131,9 @@ def test_nor_that_of_the_first_gradient_with_a_critic():
     def gradient(scale, shift):
         model = small.make_model()
         rollouts = [small.rollout(model, work, [4 + work, 5], scale * work + shift) for work in range(3)]
-        trainer = Trainer(small.make_config(LearnerSection(advantage="poise", max_grad_norm=1e9)), model)
+        trainer = Trainer(
+            small.make_config(plain_settings(LearnerSection, advantage="poise", max_grad_norm=1e9)), model
+        )
         small.train(trainer, small.group(0, *rollouts))
         return direction(small.first_gradient(trainer).numpy())
 

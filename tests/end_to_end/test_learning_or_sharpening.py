@@ -13,6 +13,7 @@ from gvm_stream.runner.display.progress import Progress
 from gvm_stream.runner.display.report.answers import learned
 from gvm_stream.stream.report.heldout_scores import paired_change
 from tests.support import scripted_peers as peers
+from tests.support.plain import plain_settings
 
 
 @pytest.fixture
@@ -30,7 +31,9 @@ def finished(monkeypatch):
             producer.report([peers.rollout_of(order, reward=float(solved), version=version)])
 
         monkeypatch.setattr(peers.Producer, "finish", finish)
-        stage, _, _ = peers.ready(replace(peers.config(steps=2), eval=EvalSection(samples=2, greedy=True)), p=64)
+        stage, _, _ = peers.ready(
+            replace(peers.config(steps=2), eval=plain_settings(EvalSection, samples=2, greedy=True)), p=64
+        )
         stage.play()
         return stage.report()
 

@@ -19,6 +19,7 @@ from gvm_stream.models.adapters import iter_weights, plain_name
 from gvm_stream.stream.weights.canary import canary_logprobs
 from tests.support import ROOT
 from tests.support.learner_deaths import DIES_AT, EVERY, STEPS, batches, died, learner
+from tests.support.plain import plain_settings
 from tests.support.scripted_feed import ScriptedFeed
 from tests.support.tiny_models import tiny_model
 
@@ -64,7 +65,7 @@ def test_an_adapter_survives_a_death_and_is_what_engines_and_peft_compute_with(t
 def test_weights_with_an_adapter_have_the_names_and_shapes_of_those_without() -> None:
     model = tiny_model("qwen2", seed=0)
     before = {name: tensor.clone() for name, tensor in model.state_dict().items()}
-    add_adapter(model, LearnerSection(lora_rank=2, lora_targets=("q_proj", "down_proj")), None)
+    add_adapter(model, plain_settings(LearnerSection, lora_rank=2, lora_targets=("q_proj", "down_proj")), None)
     assert {name for name, p in model.named_parameters() if p.requires_grad} == {
         f"model.layers.{layer}.{name}.lora_{part}.default.weight"
         for layer in range(3)
@@ -79,8 +80,12 @@ def test_weights_with_an_adapter_have_the_names_and_shapes_of_those_without() ->
 
 def test_what_is_missing_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(ConfigError, match=r"learner.lora_targets = \['no_such_layer'\]"):
-        add_adapter(tiny_model("qwen2", seed=0), LearnerSection(lora_rank=2, lora_targets=("no_such_layer",)), None)
+        add_adapter(
+            tiny_model("qwen2", seed=0),
+            plain_settings(LearnerSection, lora_rank=2, lora_targets=("no_such_layer",)),
+            None,
+        )
     monkeypatch.setitem(sys.modules, "peft", None)
     monkeypatch.setattr("gvm_stream.learner.lora.find_spec", lambda name: None)
     with pytest.raises(ConfigError, match=r"pip install -e ..\[lora\]"):
-        add_adapter(tiny_model("qwen2", seed=0), LearnerSection(lora_rank=2), None)
+        add_adapter(tiny_model("qwen2", seed=0), plain_settings(LearnerSection, lora_rank=2), None)

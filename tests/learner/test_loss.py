@@ -4,7 +4,6 @@ import math
 from collections.abc import Mapping
 from pathlib import Path
 
-import msgspec
 import numpy as np
 import pytest
 import torch
@@ -28,16 +27,18 @@ from gvm_stream.estimators.losses import LOSSES, Loss, PpoClip, Responses
 from gvm_stream.learner.loss import TrainingObjective
 from gvm_stream.learner.main import main
 from gvm_stream.methods import load_methods
+from tests.support.plain import plain_settings
 
 
 def objective(learner: Mapping[str, object], max_tokens: int = 100) -> TrainingObjective:
     return TrainingObjective.of(
         load_methods(
-            Config(
+            plain_settings(
+                Config,
                 model=ModelSection(path="-"),
                 data=DataSection(train="-"),
                 sampling=SamplingSection(max_tokens=max_tokens),
-                learner=msgspec.convert(learner, LearnerSection),
+                learner=plain_settings(LearnerSection, **learner),
             ),
             "all",
         )
@@ -225,12 +226,13 @@ def test_a_path_without_a_loss_is_refused_by_the_learner(path: str, sentence: st
 
 
 def test_the_learner_refuses_it_before_it_waits_for_an_allocator(tmp_path: Path) -> None:
-    config = Config(
-        run=RunSection(dir=str(tmp_path)),
+    config = plain_settings(
+        Config,
+        run=plain_settings(RunSection, dir=str(tmp_path)),
         model=ModelSection(path="-"),
         data=DataSection(train="-"),
         stream=StreamSection(address="tcp://127.0.0.1:1"),  # nobody is there
-        learner=LearnerSection(advantage="nowhere:Half"),
+        learner=plain_settings(LearnerSection, advantage="nowhere:Half"),
     )
     with pytest.raises(
         ConfigError, match=r'learner.advantage = "nowhere:Half" cannot be imported: ModuleNotFoundError'

@@ -27,6 +27,7 @@ from gvm_stream.models.quantized_layers import dequantize, quantizable_layers, q
 from gvm_stream.runner.export import export
 from gvm_stream.stream.protocol.messages import Evaluated
 from tests.support.families import FAMILIES, VISION_FAMILIES, save_family
+from tests.support.plain import plain_settings
 from tests.support.rules import check_models
 from tests.support.tiny_models import save_tiny_model
 from tests.support.trees import assert_same, weight_change
@@ -92,7 +93,7 @@ def test_checkpoint_best_model_and_exports_compute_what_was_trained(stored, dtyp
         checkpoint = saver.save(2, 2, {"steps": 2}, copy=False)
     (run / "weights").mkdir()
     (published := run / "weights" / "v1.safetensors").write_bytes(adapter_file(model, adapter_weights(model)))
-    best = BestModel(run, EvalSection(every_steps=1), 2, id, saver.write_adapter)
+    best = BestModel(run, plain_settings(EvalSection, every_steps=1), 2, id, saver.write_adapter)
     best.published(1, published)
     best.evaluated(Evaluated(newest=1, best=1))
     assert torch.equal(logits(load_and_shard(str(checkpoint), config, Ranks())), logits(model))

@@ -21,6 +21,7 @@ from gvm_stream.learner.trainer import Trainer
 from gvm_stream.models import logprobs as logprobs_module
 from gvm_stream.stream.protocol.messages import TrainGroup
 from tests.support.kl_reference import ESTIMATORS, Estimator, moved_model, ragged
+from tests.support.plain import plain_settings
 from tests.support.training import first_gradient, good_and_bad, make_config, make_model, score, train
 
 # Responses of two tokens out of three; the second one is drawn from a softmax of its own after each first one.
@@ -110,7 +111,7 @@ def test_penalty_and_bonus_add_to_the_terms_of_any_loss_and_leave_the_padding_al
 def with_reference(folder: Path, **learner: object) -> Config:
     """The reference is the model of `make_model`."""
     make_model().save_pretrained(folder)
-    config = make_config(msgspec.convert({"max_grad_norm": 1e9, **learner}, LearnerSection))
+    config = make_config(plain_settings(LearnerSection, **{"max_grad_norm": 1e9, **learner}))
     return msgspec.structs.replace(config, model=ModelSection(path=str(folder)))
 
 
@@ -210,11 +211,11 @@ def test_the_entropy_of_the_policy_is_reported(tmp_path: Path) -> None:
     with torch.no_grad():
         model.lm_head.weight.zero_()
     groups = [good_and_bad(model)]
-    assert train(Trainer(make_config(LearnerSection()), model), *groups).stats.entropy == pytest.approx(
+    assert train(Trainer(make_config(plain_settings(LearnerSection)), model), *groups).stats.entropy == pytest.approx(
         np.log(12), rel=1e-6
     )
 
 
 def test_without_a_penalty_no_reference_is_loaded() -> None:
-    trainer = Trainer(make_config(LearnerSection()), make_model())  # its model.path is no model
+    trainer = Trainer(make_config(plain_settings(LearnerSection)), make_model())  # its model.path is no model
     assert trainer._gradient.reference is None

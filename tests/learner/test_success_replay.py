@@ -15,6 +15,7 @@ from gvm_stream.learner.step.forward_backward import Part
 from gvm_stream.learner.success_replay import SuccessReplay
 from gvm_stream.learner.trainer import Trainer
 from gvm_stream.sample import Sample, SampleGroup
+from tests.support.plain import plain_settings
 from tests.support.training import PROMPT, bits, first_gradient, group, make_config, make_model, rollout
 
 BINARY = RewardScale(1.0, 0.01, True)
@@ -103,7 +104,9 @@ def test_an_episode_is_replayed_by_context_without_the_tokens_of_its_environment
 
 
 def trainer_of(model, replay, **keys):
-    learner = LearnerSection(advantage="posterior", advantage_options={"replay": replay}, max_grad_norm=1e9, **keys)
+    learner = plain_settings(
+        LearnerSection, advantage="posterior", advantage_options={"replay": replay}, max_grad_norm=1e9, **keys
+    )
     return Trainer(make_config(learner), model)
 
 

@@ -14,6 +14,7 @@ from gvm_stream.estimators.advantages import ADVANTAGES, Group, Measured
 from gvm_stream.learner.trainer import Trainer
 from gvm_stream.models.forward import response_logprobs
 from tests.support.packing import pack
+from tests.support.plain import plain_settings
 from tests.support.samples import sample
 from tests.support.train_groups import int32
 from tests.support.training import (
@@ -33,7 +34,7 @@ from tests.support.training import (
 def test_training_raises_the_probability_of_the_rewarded_response() -> None:
     model = make_model()
     good, bad = score(model, [4, 5]).sum(), score(model, [6, 7, 8]).sum()
-    trainer = Trainer(make_config(LearnerSection(lr=3e-3)), model)
+    trainer = Trainer(make_config(plain_settings(LearnerSection, lr=3e-3)), model)
     for _ in range(20):
         assert train(trainer, good_and_bad(model)).trained
     assert score(model, [4, 5]).sum() > good + 1
@@ -94,7 +95,7 @@ def test_losses_that_hold_the_policy_pull_on_groups_without_signal(loss: str) ->
     for off_by in (0.0, -0.5):
         model = make_model()
         silent = group(2, rollout(model, 3, [9], 1.0, off_by=off_by), rollout(model, 4, [10, 11], 1.0))
-        trainer = Trainer(make_config(LearnerSection(loss=loss)), model)
+        trainer = Trainer(make_config(plain_settings(LearnerSection, loss=loss)), model)
         assert train(trainer, good_and_bad(model), silent).fates["trained"] == (0, 1, 3, 4)
         gradients.append(first_gradient(trainer))
     assert (gradients[0] - gradients[1]).abs().max() > 1e-3
@@ -106,7 +107,9 @@ def test_gvpo_compares_each_rollout_with_the_others_of_its_prompt() -> None:
     for shift in (0.0, 0.7):
         model = make_model()
         even = [rollout(model, 1, [4, 5], 1.0, off_by=shift / 2), rollout(model, 2, [6], 0.0, off_by=shift)]
-        trainer = Trainer(make_config(LearnerSection(loss="gvpo", micro_batch_tokens=1, max_grad_norm=1e9)), model)
+        trainer = Trainer(
+            make_config(plain_settings(LearnerSection, loss="gvpo", micro_batch_tokens=1, max_grad_norm=1e9)), model
+        )
         assert train(trainer, group(1, *even)).trained
         gradients.append(first_gradient(trainer))
     torch.testing.assert_close(gradients[0], gradients[1], atol=1e-6, rtol=0)
@@ -143,7 +146,7 @@ def test_baselines_weighted_by_grad_sq_norm_are_those_of_the_policy_as_it_is(adv
 
     silent = group(2, rollout(model, 5, [4, 4, 4, 4, 4, 4], 1.0), rollout(model, 6, [5], 1.0))
     for settings in ({"micro_batch_tokens": 1}, {"micro_batch_tokens": 10_000}, {"measure_every": 1}):
-        learner = msgspec.convert({"advantage": advantage, "max_grad_norm": 1e9, **settings}, LearnerSection)
+        learner = plain_settings(LearnerSection, **{"advantage": advantage, "max_grad_norm": 1e9, **settings})
         trainer = Trainer(make_config(learner), make_model())
         result = train(trainer, group(1, *members), silent)
         assert result.fates == {"trained": (1, 2, 3, 4), "zero_signal": (5, 6), "stale": ()}
@@ -157,7 +160,7 @@ def test_token_advantages_go_with_rows_that_have_none(tmp_path: Path) -> None:
         model = make_model()
         model.save_pretrained(tmp_path)
         silent = group(2, rollout(model, 5, [4] * 9, 1.0), rollout(model, 6, [5], 1.0))
-        config = make_config(LearnerSection(advantage="otb", kl_coefficient=kl_coefficient))
+        config = make_config(plain_settings(LearnerSection, advantage="otb", kl_coefficient=kl_coefficient))
         config = msgspec.structs.replace(config, model=ModelSection(path=str(tmp_path)))
         norms.append(train(Trainer(config, model), good_and_bad(model), silent).stats.grad_norm)
     assert norms[0] == pytest.approx(norms[1], rel=1e-5)
@@ -168,13 +171,17 @@ def test_groups_without_signal_keep_the_other_prompts_weight() -> None:
     for silent in (0, 3):
         model = make_model()
         groups = [group(9, rollout(model, 90, [4], 0.0), rollout(model, 91, [5], 0.0))] * silent
-        norms.append(train(Trainer(make_config(LearnerSection()), model), good_and_bad(model), *groups).stats.grad_norm)
+        norms.append(
+            train(
+                Trainer(make_config(plain_settings(LearnerSection)), model), good_and_bad(model), *groups
+            ).stats.grad_norm
+        )
     assert norms[1] == pytest.approx(norms[0] / 4, rel=1e-5)
 
 
 def test_a_batch_without_signal_leaves_everything_as_it_was() -> None:
     model = make_model()
-    trainer = Trainer(make_config(LearnerSection(lr=0.1, weight_decay=0.1, warmup_steps=5)), model)
+    trainer = Trainer(make_config(plain_settings(LearnerSection, lr=0.1, weight_decay=0.1, warmup_steps=5)), model)
     assert train(trainer, good_and_bad(model)).trained
     before = bits(trainer, model)
     result = train(trainer, group(1, rollout(model, 1, [4], 1.0), rollout(model, 2, [5], 1.0)))
@@ -195,7 +202,7 @@ def test_stale_rollouts_are_left_out_and_reported() -> None:
     model = make_model()
     fresh = good_and_bad(model)
     stale = rollout(model, 7, [9], 1.0, lag=3)
-    config = make_config(LearnerSection(advantage="rloo"), max_lag=2)
+    config = make_config(plain_settings(LearnerSection, advantage="rloo"), max_lag=2)
     result = train(Trainer(config, model), group(0, *fresh.rollouts, stale))
     assert result.fates == {"trained": (0, 1), "zero_signal": (), "stale": (7,)}
     assert (result.stats.max_lag, result.stats.mean_lag) == (3, 1.0)
@@ -208,7 +215,7 @@ def test_lengths_cut_responses_and_prompts_without_success_are_counted() -> None
     model = make_model()
     good = good_and_bad(model)
     cut = msgspec.structs.replace(rollout(model, 7, [9, 9, 9, 9], 0.4), truncated=True)
-    stats = train(Trainer(make_config(LearnerSection()), model), good, group(1, cut)).stats
+    stats = train(Trainer(make_config(plain_settings(LearnerSection)), model), good, group(1, cut)).stats
     assert (stats.response_tokens, stats.cut_share, stats.unsolved_groups) == (3.0, pytest.approx(1 / 3), 1)
 
 
@@ -218,7 +225,7 @@ def test_a_loss_that_is_not_a_number_skips_the_step_and_names_the_group() -> Non
     poisoned = msgspec.structs.replace(good_and_bad(model, 31), prompt_tokens=np.array([1, 11], "<i4").tobytes())
     with torch.no_grad():
         model.model.embed_tokens.weight[11] = math.nan
-    trainer = Trainer(make_config(LearnerSection(micro_batch_tokens=1)), model)
+    trainer = Trainer(make_config(plain_settings(LearnerSection, micro_batch_tokens=1)), model)
     before = bits(trainer, model)
     result = train(trainer, healthy, poisoned)
     assert not result.trained
@@ -234,7 +241,9 @@ def test_a_gradient_norm_that_is_not_finite_skips_the_step() -> None:
     batch = good_and_bad(model, 4)
     with torch.no_grad():
         model.lm_head.weight.mul_(1e24)
-    trainer = Trainer(make_config(LearnerSection(loss_options={"weights": "none"}, max_logprob_mismatch=1e30)), model)
+    trainer = Trainer(
+        make_config(plain_settings(LearnerSection, loss_options={"weights": "none"}, max_logprob_mismatch=1e30)), model
+    )
     before = bits(trainer, model)
     result = train(trainer, batch)
     assert math.isfinite(result.stats.loss)
@@ -247,7 +256,7 @@ def test_the_gradient_norm_is_reported_as_it_was_before_clipping() -> None:
     results = []
     for limit in (1e9, 1e-3):
         model = make_model()
-        trainer = Trainer(make_config(LearnerSection(max_grad_norm=limit)), model)
+        trainer = Trainer(make_config(plain_settings(LearnerSection, max_grad_norm=limit)), model)
         results.append((train(trainer, good_and_bad(model)).stats.grad_norm, float(first_gradient(trainer).norm())))
     (norm, applied), (norm_clipped, applied_clipped) = results
     assert norm == norm_clipped == pytest.approx(applied, rel=1e-5)
@@ -256,7 +265,7 @@ def test_the_gradient_norm_is_reported_as_it_was_before_clipping() -> None:
 
 def test_warm_up_counts_trained_steps_only() -> None:
     model = make_model()
-    trainer = Trainer(make_config(LearnerSection(lr=1.0e-4, warmup_steps=4)), model)
+    trainer = Trainer(make_config(plain_settings(LearnerSection, lr=1.0e-4, warmup_steps=4)), model)
     silent = group(1, rollout(model, 1, [4], 1.0), rollout(model, 2, [5], 1.0))
     sizes, reported = [], []
     for batch in (good_and_bad(model), silent, *[good_and_bad(model)] * 3):
@@ -273,7 +282,7 @@ def test_accumulated_steps_are_those_of_the_whole_batch() -> None:
     weights = []
     for micro_batch_tokens in (1, 30, 10_000):
         model = make_model()
-        settings = LearnerSection(lr=1e-3, aggregate="seq_mean", micro_batch_tokens=micro_batch_tokens)
+        settings = plain_settings(LearnerSection, lr=1e-3, aggregate="seq_mean", micro_batch_tokens=micro_batch_tokens)
         trainer = Trainer(make_config(settings), model)
         for step in range(4):
             long = [4 + (i + step) % 8 for i in range(21)]
@@ -293,14 +302,16 @@ def test_a_step_is_scaled_by_the_effective_number_of_rollouts() -> None:
         model = make_model()
         lagging = group(1, rollout(model, 1, [4, 5], 1.0, off_by=-math.log(3) / 2), rollout(model, 2, [6], 0.0))
         before = model.lm_head.weight.detach().clone()
-        assert train(Trainer(make_config(LearnerSection(lr=1e-4, ess_scaling=ess_scaling)), model), lagging).trained
+        assert train(
+            Trainer(make_config(plain_settings(LearnerSection, lr=1e-4, ess_scaling=ess_scaling)), model), lagging
+        ).trained
         sizes.append(float((model.lm_head.weight.detach() - before).abs().max()))
     assert sizes == pytest.approx([1e-4, 1e-4 * math.sqrt(0.8), 1e-4], rel=1e-3)
 
 
 def test_log_probs_far_from_those_at_sampling_skip_the_step_and_name_the_groups() -> None:
     model = make_model()
-    trainer = Trainer(make_config(LearnerSection(max_logprob_mismatch=0.5)), model)
+    trainer = Trainer(make_config(plain_settings(LearnerSection, max_logprob_mismatch=0.5)), model)
     before = bits(trainer, model)
     off = group(7, rollout(model, 1, [4, 5], 1.0, off_by=2.8), rollout(model, 2, [6], 0.0, off_by=-2.8))
     result = train(trainer, good_and_bad(model, 2), off)
@@ -318,7 +329,7 @@ def test_log_probs_far_from_those_at_sampling_skip_the_step_and_name_the_groups(
 def test_a_batch_whose_gradient_is_nothing_moves_nothing() -> None:
     """All tokens are clipped: momentum and weight decay alone would still move the weights."""
     model = make_model()
-    trainer = Trainer(make_config(LearnerSection(lr=0.1, weight_decay=0.1, loss="ppo_clip")), model)
+    trainer = Trainer(make_config(plain_settings(LearnerSection, lr=0.1, weight_decay=0.1, loss="ppo_clip")), model)
     assert train(trainer, good_and_bad(model)).trained
     before = bits(trainer, model)
     clipped = group(3, rollout(model, 1, [4], 1.0, off_by=-0.5), rollout(model, 2, [5], 0.0, off_by=0.5))
@@ -331,7 +342,7 @@ def test_a_batch_whose_gradient_is_nothing_moves_nothing() -> None:
 def test_progress_is_reported_after_every_micro_batch() -> None:
     model = make_model()
     beats: list[None] = []
-    trainer = Trainer(make_config(LearnerSection(micro_batch_tokens=1)), model)
+    trainer = Trainer(make_config(plain_settings(LearnerSection, micro_batch_tokens=1)), model)
     trainer.train(0, [good_and_bad(model, 0), good_and_bad(model, 1)], lambda: beats.append(None))
     assert len(beats) == 4
 
@@ -339,17 +350,17 @@ def test_progress_is_reported_after_every_micro_batch() -> None:
 def test_mismatch_and_effective_sample_size_by_hand() -> None:
     model = make_model()
     shifted = group(1, rollout(model, 1, [4], 1.0, off_by=-math.log(3)), rollout(model, 2, [6], 0.0, off_by=0.0))
-    stats = train(Trainer(make_config(LearnerSection()), model), shifted).stats
+    stats = train(Trainer(make_config(plain_settings(LearnerSection)), model), shifted).stats
     assert stats.mismatch == pytest.approx(math.log(3) / 2, rel=1e-5)
     assert stats.effective_sample_size == pytest.approx((3 + 1) ** 2 / (9 + 1) / 2, rel=1e-5)
     extreme = group(1, rollout(model, 1, [4], 1.0, off_by=-90), rollout(model, 2, [6, 7], 0.0))
-    trainer = Trainer(make_config(LearnerSection(max_logprob_mismatch=100.0)), make_model())
+    trainer = Trainer(make_config(plain_settings(LearnerSection, max_logprob_mismatch=100.0)), make_model())
     assert train(trainer, extreme).clamped_tokens == 1
 
 
 def test_bfloat16_passes_keep_float32_masters() -> None:
     model = make_model()
-    config = make_config(LearnerSection(lr=1e-6), dtype="bfloat16")
+    config = make_config(plain_settings(LearnerSection, lr=1e-6), dtype="bfloat16")
     before = model.lm_head.weight.detach().clone()
     assert train(Trainer(config, model), good_and_bad(model)).trained
     change = (model.lm_head.weight - before).abs().max()
@@ -366,7 +377,7 @@ def test_measuring_the_noise_of_the_gradient_leaves_the_gradient_alone() -> None
         groups = [good_and_bad(model, n) for n in range(5)]
         groups[2] = msgspec.structs.replace(groups[2], shadow=True)
         groups.append(group(9, rollout(model, 30, [4], 1.0), rollout(model, 31, [5, 6], 1.0)))
-        trainer = Trainer(make_config(LearnerSection(measure_every=measure_every)), model)
+        trainer = Trainer(make_config(plain_settings(LearnerSection, measure_every=measure_every)), model)
         result = train(trainer, *groups)
         assert result.trained
         gradients.append(first_gradient(trainer))
@@ -383,7 +394,7 @@ def test_measuring_the_noise_of_the_gradient_leaves_the_gradient_alone() -> None
 
 def test_the_noise_is_measured_on_every_so_many_steps_only() -> None:
     model = make_model()
-    trainer = Trainer(make_config(LearnerSection(measure_every=3)), model)
+    trainer = Trainer(make_config(plain_settings(LearnerSection, measure_every=3)), model)
     groups = [good_and_bad(model, n) for n in range(4)]
     measured = [trainer.train(step, groups, lambda: None).stats.noise is not None for step in range(5)]
     assert measured == [True, False, False, True, False]
@@ -399,18 +410,20 @@ def test_grad_sq_norms_are_those_of_the_gradient_in_the_lm_head() -> None:
         total = torch.log_softmax(logits, -1).gather(1, torch.tensor(tokens)[:, None]).sum()
         (gradient,) = torch.autograd.grad(total, [model.lm_head.weight])
         expected |= {work: float(gradient.square().sum()) for work in (first, first + 2)}
-    trainer = Trainer(make_config(LearnerSection(energies="lm_head")), model)
+    trainer = Trainer(make_config(plain_settings(LearnerSection, energies="lm_head")), model)
     assert train(trainer, *groups).energies == pytest.approx(expected, rel=1e-4)
-    assert train(Trainer(make_config(LearnerSection()), model), *groups).energies == {}
+    assert train(Trainer(make_config(plain_settings(LearnerSection)), model), *groups).energies == {}
 
 
 def test_entropy_counts_the_tokens_that_give_no_signal() -> None:
     """Exact where there was a forward pass, else by the log-probs at sampling."""
     model = make_model()
-    trained = train(Trainer(make_config(LearnerSection()), model), good_and_bad(model)).stats.entropy
+    trained = train(Trainer(make_config(plain_settings(LearnerSection)), model), good_and_bad(model)).stats.entropy
     model = make_model()
     silent = group(1, rollout(model, 1, [4] * 5, 1.0), rollout(model, 2, [5] * 6, 1.0))
-    both = train(Trainer(make_config(LearnerSection()), model), good_and_bad(make_model()), silent).stats.entropy
+    both = train(
+        Trainer(make_config(plain_settings(LearnerSection)), model), good_and_bad(make_model()), silent
+    ).stats.entropy
     surprise = -float(score(make_model(), [4] * 5).sum() + score(make_model(), [5] * 6).sum())
     assert both == pytest.approx((5 * trained + surprise) / 16, rel=1e-5)
 
@@ -450,7 +463,7 @@ def test_a_mini_batch_that_is_skipped_leaves_the_others_their_steps() -> None:
     model = make_model()
     good = [group(i, rollout(model, 2 * i, [4, 5], 1.0), rollout(model, 2 * i + 1, [6], 0.0)) for i in range(2)]
     endless = group(2, rollout(model, 4, [4, 5], 3e38), rollout(model, 5, [6], 0.0))  # the loss is not finite
-    trainer = Trainer(make_config(LearnerSection(mini_batches=3, lr=1e-4)), model)
+    trainer = Trainer(make_config(plain_settings(LearnerSection, mini_batches=3, lr=1e-4)), model)
     result = train(trainer, *good, endless)
     assert result.trained
     assert trainer.trained_steps == 2
@@ -466,7 +479,9 @@ def test_log_probs_are_held_against_those_at_sampling_before_the_batch_has_moved
             group(i, rollout(model, 2 * i, [4 + i, 5], 1.0, off_by=off_by), rollout(model, 2 * i + 1, [9], 0.0))
             for i in range(3)
         ]
-        trainer = Trainer(make_config(LearnerSection(mini_batches=3, lr=0.1, max_logprob_mismatch=0.5)), model)
+        trainer = Trainer(
+            make_config(plain_settings(LearnerSection, mini_batches=3, lr=0.1, max_logprob_mismatch=0.5)), model
+        )
         result = train(trainer, *groups)
         assert trainer.trained_steps == steps
         assert result.cause == (None if steps else "mismatch")
@@ -476,7 +491,7 @@ def test_log_probs_are_held_against_those_at_sampling_before_the_batch_has_moved
 @pytest.mark.parametrize("advantage", ["opob", "otb"])
 def test_advantages_that_are_measured_are_known_in_every_mini_batch(advantage: str) -> None:
     model = make_model()
-    trainer = Trainer(make_config(LearnerSection(mini_batches=2, advantage=advantage)), model)
+    trainer = Trainer(make_config(plain_settings(LearnerSection, mini_batches=2, advantage=advantage)), model)
     result = train(trainer, *(good_and_bad(model, number) for number in range(4)))
     assert trainer.trained_steps == 2
     assert len(result.fates["trained"]) == 8
@@ -491,7 +506,7 @@ def test_steps_that_mostly_repeat_a_common_prefix_are_merged(merge: bool, shared
         msgspec.structs.replace(good_and_bad(model, number), prompt_tokens=int32(*[1] * shared, 2 + number))
         for number in range(8)
     ]
-    trainer = Trainer(make_config(LearnerSection(mini_batches=4, merge_mini_batches=merge)), model)
+    trainer = Trainer(make_config(plain_settings(LearnerSection, mini_batches=4, merge_mini_batches=merge)), model)
     assert len(train(trainer, *groups).fates["trained"]) == 16
     assert trainer.trained_steps == steps
 
@@ -499,6 +514,6 @@ def test_steps_that_mostly_repeat_a_common_prefix_are_merged(merge: bool, shared
 def test_there_are_no_more_mini_batches_than_prompts_to_learn_from() -> None:
     model = make_model()
     silent = [group(i, rollout(model, 10 + i, [4], 0.0)) for i in range(1, 6)]
-    trainer = Trainer(make_config(LearnerSection(mini_batches=4)), model)
+    trainer = Trainer(make_config(plain_settings(LearnerSection, mini_batches=4)), model)
     assert train(trainer, good_and_bad(model), *silent).trained
     assert trainer.trained_steps == 1

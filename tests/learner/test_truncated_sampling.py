@@ -24,6 +24,7 @@ from gvm_stream.stream.protocol.kept_tokens import encode_kept
 from tests.support import trees
 from tests.support.emulated_cuda import emulated_cuda
 from tests.support.families import save_family
+from tests.support.plain import plain_settings
 from tests.support.training import PROMPT, first_gradient, group, make_config, make_model, rollout, score, train
 from tests.support.trees import METHODS
 
@@ -69,8 +70,13 @@ def test_the_expected_gradient_is_that_of_the_truncated_policy(warper, kl, disti
         )
         groups.append(replace(group(number, one, one), rollouts=(one,), weight=logprob.exp().item()))
     expected = torch.autograd.grad(-objective, [one for _, one in sorted(model.named_parameters())])
-    learner = LearnerSection(
-        advantage="allocated", aggregate="seq_sum", max_grad_norm=1e9, kl_coefficient=kl, kl_estimator="k1"
+    learner = plain_settings(
+        LearnerSection,
+        advantage="allocated",
+        aggregate="seq_sum",
+        max_grad_norm=1e9,
+        kl_coefficient=kl,
+        kl_estimator="k1",
     )
     learner = replace(learner, loss="distill", teacher=str(tmp_path), kl_coefficient=0.0) if distil else learner
     config = make_config(learner, temperature=TEMPERATURE)

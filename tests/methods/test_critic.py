@@ -18,6 +18,7 @@ from gvm_stream.learner.trainer import Trainer
 from gvm_stream.methods import Forward, critic
 from gvm_stream.sample import SampleKind
 from tests.support.packing import pack
+from tests.support.plain import plain_settings
 from tests.support.samples import learner_of, sample, token_ids
 from tests.support.tiny_models import tiny_model
 from tests.support.training import first_gradient, good_and_bad, group, make_config, make_model, rollout, train
@@ -126,7 +127,7 @@ def test_states_are_those_of_a_plain_forward_pass(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(critic, "NUMBERS", numbers)
     monkeypatch.setattr(critic, "DEPTH", 0.5)
     model = tiny_model("qwen2", 0).eval()
-    passes, reader = learner_of(make_config(LearnerSection(advantage="poise")), model)
+    passes, reader = learner_of(make_config(plain_settings(LearnerSection, advantage="poise")), model)
     shapes = enumerate([(3, 14), (5, 2), (1, 1), (4, 10)])
     rows = [sample(RANDOM.integers(4, 60, prompt + length), prompt, index) for index, (prompt, length) in shapes]
     rows[0] = msgspec.structs.replace(rows[0], kind=SampleKind.DEMONSTRATION)
@@ -154,7 +155,7 @@ def test_states_are_those_of_a_plain_forward_pass(monkeypatch: pytest.MonkeyPatc
 def test_the_first_batch_has_no_baseline_and_later_ones_learn_from_it() -> None:
     model = make_model()
     single = group(0, rollout(model, 0, [4, 5], 1.0))
-    trainer = Trainer(make_config(LearnerSection(advantage="poise", lr=1e-6, max_grad_norm=1e9)), model)
+    trainer = Trainer(make_config(plain_settings(LearnerSection, advantage="poise", lr=1e-6, max_grad_norm=1e9)), model)
     norms = [train(trainer, single).stats.grad_norm for _ in range(2)]
     assert norms[0] > 0.1
     assert norms[1] == 0  # the reward is what is expected by now
@@ -167,7 +168,7 @@ def critic_of(trainer: Trainer) -> dict[str, Floats]:
 
 def test_a_continued_run_has_its_critic_and_one_of_an_older_version_a_new_one() -> None:
     model = make_model()
-    config = make_config(LearnerSection(advantage="poise", mini_batches=2))
+    config = make_config(plain_settings(LearnerSection, advantage="poise", mini_batches=2))
     trainer = Trainer(config, model)
     train(trainer, good_and_bad(model), good_and_bad(model, 1))
     learnt = critic_of(trainer)

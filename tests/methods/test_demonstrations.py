@@ -19,6 +19,7 @@ from gvm_stream.estimators.losses import LOSSES, Gvpo, Responses
 from gvm_stream.estimators.routed import RoutedLoss
 from gvm_stream.learner.trainer import Trainer
 from gvm_stream.stream.protocol.messages import TrainGroup
+from tests.support.plain import plain_settings
 from tests.support.samples import token_ids
 from tests.support.train_groups import RLOO, group, int32, planned, rollout
 from tests.support.training import PROMPT, first_gradient, make_config, make_model, score, train
@@ -124,9 +125,11 @@ def supervised_gradient(solution: list[int]) -> Tensor:
 )
 def test_with_any_loss_the_gradient_of_a_solution_is_the_supervised_one(loss: str) -> None:
     model, solution = make_model(), [4, 5, 6]
-    learner = LearnerSection(loss=loss, demonstrations="dypo", max_grad_norm=1e9)
+    learner = plain_settings(LearnerSection, loss=loss, demonstrations="dypo", max_grad_norm=1e9)
     data = DataSection(train="-", solution_column="solution")
-    trainer = Trainer(msgspec.structs.replace(make_config(LearnerSection()), learner=learner, data=data), model)
+    trainer = Trainer(
+        msgspec.structs.replace(make_config(plain_settings(LearnerSection)), learner=learner, data=data), model
+    )
     failed = scored_group(0, scored_rollout(model, 0, [7, 8], 0.0))
     result = train(trainer, shown(failed, *solution))
     assert result.trained
@@ -141,9 +144,13 @@ def test_with_any_loss_the_gradient_of_a_solution_is_the_supervised_one(loss: st
 def test_all_tokens_of_a_solution_count_beside_rollouts_with_an_advantage_for_each_token() -> None:
     def gradient(advantage: str) -> torch.Tensor:
         model = make_model()
-        learner = LearnerSection(advantage=advantage, demonstrations="dypo", max_grad_norm=1e9, measure_every=0)
+        learner = plain_settings(
+            LearnerSection, advantage=advantage, demonstrations="dypo", max_grad_norm=1e9, measure_every=0
+        )
         data = DataSection(train="-", solution_column="solution")
-        trainer = Trainer(msgspec.structs.replace(make_config(LearnerSection()), learner=learner, data=data), model)
+        trainer = Trainer(
+            msgspec.structs.replace(make_config(plain_settings(LearnerSection)), learner=learner, data=data), model
+        )
         mixed = scored_group(0, scored_rollout(model, 0, [7, 8], 0.0), scored_rollout(model, 1, [5, 9], 1.0))
         failed = scored_group(1, scored_rollout(model, 2, [7, 8], 0.0))
         assert train(trainer, mixed, shown(failed, 4, 5, 6)).trained
@@ -159,10 +166,14 @@ def test_a_solution_counts_in_no_figure_of_what_was_sampled() -> None:
     data = DataSection(train="-", solution_column="solution")
 
     def stats(demonstrations: str, options: dict[str, int]) -> dict[str, object]:
-        learner = LearnerSection(
-            demonstrations=demonstrations, demonstrations_options=options, energies="lm_head", ess_scaling=1.0
+        learner = plain_settings(
+            LearnerSection,
+            demonstrations=demonstrations,
+            demonstrations_options=options,
+            energies="lm_head",
+            ess_scaling=1.0,
         )
-        config = msgspec.structs.replace(make_config(LearnerSection()), learner=learner, data=data)
+        config = msgspec.structs.replace(make_config(plain_settings(LearnerSection)), learner=learner, data=data)
         result = train(Trainer(config, make_model()), shown(mixed, 9, 9, 9, 9))
         assert set(result.energies) == {0, 1}
         names = ("mismatch", "effective_sample_size", "kl", "entropy", "response_tokens", "reward_mean")
@@ -174,9 +185,11 @@ def test_a_solution_counts_in_no_figure_of_what_was_sampled() -> None:
 def test_a_batch_of_nothing_but_a_solution_is_trained_on() -> None:
     model = make_model()
     before = score(model, [9, 9]).sum()
-    learner = LearnerSection(lr=1e-2, demonstrations="dypo", ess_scaling=1.0)
+    learner = plain_settings(LearnerSection, lr=1e-2, demonstrations="dypo", ess_scaling=1.0)
     data = DataSection(train="-", solution_column="solution")
-    trainer = Trainer(msgspec.structs.replace(make_config(LearnerSection()), learner=learner, data=data), model)
+    trainer = Trainer(
+        msgspec.structs.replace(make_config(plain_settings(LearnerSection)), learner=learner, data=data), model
+    )
     result = train(trainer, shown(scored_group(0, scored_rollout(model, 0, [7, 8], 0.0)), 9, 9))
     assert (result.trained, result.fates["trained"], result.fates["zero_signal"]) == (True, (), (0,))
     assert score(model, [9, 9]).sum() > before
@@ -195,9 +208,11 @@ def test_a_batch_of_nothing_but_a_solution_is_trained_on() -> None:
     ],
 )
 def test_what_cannot_be_configured_says_why(learner: dict[str, object], column: str, complaint: str) -> None:
-    section = msgspec.convert(learner, LearnerSection)
+    section = plain_settings(LearnerSection, **learner)
     with pytest.raises(ValueError, match=complaint):
-        Config(model=ModelSection(path="-"), data=DataSection(train="-", solution_column=column), learner=section)
+        plain_settings(
+            Config, model=ModelSection(path="-"), data=DataSection(train="-", solution_column=column), learner=section
+        )
 
 
 def test_a_method_of_your_own_is_found_by_its_path() -> None:

@@ -36,6 +36,7 @@ from gvm_stream.stream.protocol.shared_config import shared_config_of
 from tests.support import ROOT, train_groups
 from tests.support.doubles import ENDLESS
 from tests.support.packing import pack
+from tests.support.plain import plain_settings
 from tests.support.sessions import FOR_EVER, Stage, order, staged
 from tests.support.train_groups import planned
 
@@ -176,15 +177,20 @@ class Own(Remax, frozen=True):
     ],
 )
 def test_what_does_not_go_with_extra_answers_is_refused(sections: dict[str, Any], words: str) -> None:
-    learner = LearnerSection(**{"advantage": "brpo", **sections.pop("learner", {})})
+    learner = plain_settings(LearnerSection, **{"advantage": "brpo", **sections.pop("learner", {})})
     with pytest.raises(ValueError, match=words):
-        Config(**{"model": ModelSection(path="m"), "data": DataSection(train="t"), "learner": learner, **sections})
+        plain_settings(
+            Config, **{"model": ModelSection(path="m"), "data": DataSection(train="t"), "learner": learner, **sections}
+        )
 
 
 def test_a_class_of_the_user_has_extra_answers_where_it_is_imported() -> None:
     def requests(advantage: str, user_code: str) -> int:
-        config = Config(
-            model=ModelSection(path="m"), data=DataSection(train="t"), learner=LearnerSection(advantage=advantage)
+        config = plain_settings(
+            Config,
+            model=ModelSection(path="m"),
+            data=DataSection(train="t"),
+            learner=plain_settings(LearnerSection, advantage=advantage),
         )
         return load_methods(config, user_code).num_extra_requests
 
@@ -194,8 +200,8 @@ def test_a_class_of_the_user_has_extra_answers_where_it_is_imported() -> None:
 
 def test_all_processes_must_know_an_advantage_with_extra_answers() -> None:
     def agreed(advantage: str) -> str | None:
-        learner = LearnerSection(advantage=advantage)
-        config = Config(model=ModelSection(path="m"), data=DataSection(train="t"), learner=learner)
+        learner = plain_settings(LearnerSection, advantage=advantage)
+        config = plain_settings(Config, model=ModelSection(path="m"), data=DataSection(train="t"), learner=learner)
         return shared_config_of(config).get("learner.advantage")
 
     assert [agreed("remax"), agreed("grpo")] == ["remax", None]
@@ -203,9 +209,9 @@ def test_all_processes_must_know_an_advantage_with_extra_answers() -> None:
 
 def test_the_cost_of_a_rollout_includes_its_extra_answers() -> None:
     def max_cost(**learner: Any) -> int | None:
-        section = LearnerSection(**learner)
+        section = plain_settings(LearnerSection, **learner)
         return load_methods(
-            Config(model=ModelSection(path="m"), data=DataSection(train="t"), learner=section), "none"
+            plain_settings(Config, model=ModelSection(path="m"), data=DataSection(train="t"), learner=section), "none"
         ).max_cost
 
     assert max_cost() == 512
@@ -215,8 +221,10 @@ def test_the_cost_of_a_rollout_includes_its_extra_answers() -> None:
 
 # --- producer ---
 
-REMAX = LearnerSection(advantage="remax")
-BRPO = LearnerSection(advantage="brpo", advantage_options={"budgets": [1, 3], "samples": 1, "answer_tokens": 2})
+REMAX = plain_settings(LearnerSection, advantage="remax")
+BRPO = plain_settings(
+    LearnerSection, advantage="brpo", advantage_options={"budgets": [1, 3], "samples": 1, "answer_tokens": 2}
+)
 
 
 def answers_of(rollout: m.Rollout) -> tuple[float | None, ...]:

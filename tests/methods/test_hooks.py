@@ -20,6 +20,7 @@ from gvm_stream.stream.protocol.link import identity_of
 from gvm_stream.stream.protocol.messages import PROTOCOL, Hello
 from gvm_stream.stream.protocol.shared_config import shared_config_of
 from tests.support import ROOT
+from tests.support.plain import plain_settings
 from tests.support.training import first_gradient, good_and_bad, make_config, make_model, train
 
 REMAX = ROOT / "examples" / "own_remax.py"
@@ -27,8 +28,8 @@ REMAX = ROOT / "examples" / "own_remax.py"
 
 def gradient(*methods: str, advantage: str = "rloo"):
     model = make_model()
-    config = make_config(LearnerSection(advantage=advantage, max_grad_norm=1e9))
-    trainer = Trainer(replace(config, run=RunSection(methods=methods)), model)
+    config = make_config(plain_settings(LearnerSection, advantage=advantage, max_grad_norm=1e9))
+    trainer = Trainer(replace(config, run=plain_settings(RunSection, methods=methods)), model)
     group = good_and_bad(model)
     train(trainer, replace(group, rollouts=tuple(replace(one, answers=(0.25,)) for one in group.rollouts)))
     return first_gradient(trainer), trainer
@@ -95,7 +96,10 @@ class Dropping(LearnerMethod):
 
 def test_a_method_may_drop_samples_and_save_any_key():
     model = make_model()
-    config = replace(make_config(LearnerSection(advantage="grpo")), run=RunSection(methods=(f"{__name__}:Dropping",)))
+    config = replace(
+        make_config(plain_settings(LearnerSection, advantage="grpo")),
+        run=plain_settings(RunSection, methods=(f"{__name__}:Dropping",)),
+    )
     trainer = Trainer(config, model)
     assert train(trainer, good_and_bad(model)).fates == {"trained": (0,), "zero_signal": (1,), "stale": ()}
     trainer.load_state_dict(trainer.state_dict())
@@ -116,7 +120,9 @@ class Short(LearnerMethod):
 
 @pytest.mark.parametrize("name", ["Misspelt", "Misplaced", "Short"])
 def test_a_hook_that_would_not_be_called_is_refused(name):
-    config = replace(make_config(LearnerSection()), run=RunSection(methods=(f"{__name__}:{name}",)))
+    config = replace(
+        make_config(plain_settings(LearnerSection)), run=plain_settings(RunSection, methods=(f"{__name__}:{name}",))
+    )
     with pytest.raises(ConfigError, match=r"expected augment_batch\(self, groups, step\) of a LearnerMethod"):
         load_methods(config, "all")
 
@@ -138,9 +144,11 @@ def test_files_of_classes_are_found_beside_the_configuration_from_any_folder():
 
 @pytest.mark.parametrize("having", ["allocator", "producer"])
 def test_a_process_without_the_methods_of_the_others_is_refused(having):
-    plain = make_config(LearnerSection())
+    plain = make_config(plain_settings(LearnerSection))
     shared = dict.fromkeys(("allocator", "producer"), shared_config_of(plain))
-    shared[having] = shared_config_of(replace(plain, run=RunSection(methods=(f"{REMAX}:GreedyResponse",))))
+    shared[having] = shared_config_of(
+        replace(plain, run=plain_settings(RunSection, methods=(f"{REMAX}:GreedyResponse",)))
+    )
     hello = Hello(protocol=PROTOCOL, role="producer", name="p", epoch=1, agreed=shared["producer"])
     with pytest.raises(StreamError, match=r"run\.methods = "):
         check_hello(identity_of("producer", "p", 1), hello, shared["allocator"])

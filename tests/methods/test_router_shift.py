@@ -20,6 +20,7 @@ from gvm_stream.methods import Forward
 from gvm_stream.models.forward import response_states
 from gvm_stream.sample import Sample
 from tests.support.packing import pack
+from tests.support.plain import plain_settings
 from tests.support.samples import learner_of, sample, token_ids
 from tests.support.tiny_models import tiny_model
 from tests.support.training import good_and_bad, make_config, make_model
@@ -62,7 +63,7 @@ def test_the_shift_is_that_of_the_experts_that_were_chosen_before(family: str, c
         for work, (prompt, length) in enumerate([(3, 5), (6, 2), (1, 1)])
     ]
     (batch,) = pack(rows, 1000)
-    passes, method = learner_of(make_config(LearnerSection(loss="rspo")), model)
+    passes, method = learner_of(make_config(plain_settings(LearnerSection, loss="rspo")), model)
     method.before_batch([[batch], []], lambda batch: response_states(model, batch))
     before = {row.rollout_id: router_logprobs(model, row) for row in rows}
     with torch.no_grad():
@@ -121,7 +122,9 @@ def test_routers_are_compared_with_those_before_the_first_step_of_the_batch() ->
     SHIFTS.clear()
     for steps in (3, 1):
         model = mixture("mixtral")
-        learner = LearnerSection(loss=f"{__name__}:Recording", mini_batches=steps, lr=1e-2, measure_every=0)
+        learner = plain_settings(
+            LearnerSection, loss=f"{__name__}:Recording", mini_batches=steps, lr=1e-2, measure_every=0
+        )
         groups = [good_and_bad(model, number) for number in range(3)]  # type: ignore[arg-type]
         assert Trainer(make_config(learner), model).train(0, groups, lambda: None).trained
     first, second, third, alone = SHIFTS
@@ -134,4 +137,4 @@ def test_routers_are_compared_with_those_before_the_first_step_of_the_batch() ->
 
 def test_a_model_without_routers_is_refused() -> None:
     with pytest.raises(ConfigError, match=r'^learner.loss = "rspo" is for mixtures of experts, .* has no routers$'):
-        Trainer(make_config(LearnerSection(loss="rspo")), make_model())
+        Trainer(make_config(plain_settings(LearnerSection, loss="rspo")), make_model())

@@ -16,6 +16,7 @@ from gvm_stream.config import Config, DataSection, ModelSection
 from gvm_stream.methods import load_methods
 from gvm_stream.stream.metrics import Metrics
 from gvm_stream.stream.protocol import messages as m
+from tests.support.plain import plain_settings
 from tests.support.scripted_peers import config, done, prompt_set, rollout_of
 
 SOLUTION = np.arange(100, 140, dtype="<i4").tobytes()
@@ -26,7 +27,7 @@ PROMPT_IDS, SOLUTION_IDS = np.arange(5, dtype=np.int32), np.frombuffer(SOLUTION,
 
 def lengths(step: int, room: int = 100) -> list[int]:
     data = DataSection(train="-", solution_column="solution", solution_starts=4, max_prompt_tokens=room)
-    method = load_methods(Config(model=ModelSection(path="-"), data=data), "none").prompts
+    method = load_methods(plain_settings(Config, model=ModelSection(path="-"), data=data), "none").prompts
     return [method.drawn_length(step, group, PROMPT_IDS, SOLUTION_IDS) for group in range(3000)]
 
 
@@ -50,7 +51,7 @@ def test_the_part_fits_into_the_room_of_the_prompt() -> None:
 )
 def test_starts_need_a_column_with_solutions(keys: dict[str, Any], found: str) -> None:
     with pytest.raises(ValueError, match=rf"data\.{found} needs data\.solution_column, the column with the solutions"):
-        Config(model=ModelSection(path="-"), data=DataSection(train="-", **keys))
+        plain_settings(Config, model=ModelSection(path="-"), data=DataSection(train="-", **keys))
 
 
 class Allocator:

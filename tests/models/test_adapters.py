@@ -28,6 +28,7 @@ from gvm_stream.stream.weights.canary import canary_logprobs, canary_tokens
 from tests.support.families import TOKENIZER, VOCABULARY, save_family
 from tests.support.matrix.rows import Row
 from tests.support.matrix.short_run import short_config, train, train_resume_reload
+from tests.support.plain import plain_settings
 from tests.support.stream_processes import ROOT
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled", "ignore::UserWarning:peft")
@@ -101,7 +102,7 @@ def test_publishing_holds_one_merged_tensor_at_a_time(tmp_path, monkeypatch):
 
 def test_the_canary_is_that_of_the_rounded_sums_which_engines_get(tmp_path):
     model = load_model(str(save_family("Qwen3-MoE", tmp_path)), "bfloat16", "cpu")
-    add_adapter(model, LearnerSection(lora_rank=2), None)
+    add_adapter(model, plain_settings(LearnerSection, lora_rank=2), None)
     for name, parameter in model.named_parameters():
         if "lora_B" in name:
             torch.nn.init.normal_(parameter, std=1e-3)

@@ -13,6 +13,7 @@ from gvm_stream.models.packed_attention import paths_of
 from gvm_stream.models.prefix_tree import PrefixTree
 from gvm_stream.models.tree_attention import attends
 from tests.support.devices import DEVICES, flash_attention_on_a_cpu
+from tests.support.plain import plain_settings
 from tests.support.training import first_gradient, make_config, make_model, train, varied_groups
 
 
@@ -58,7 +59,7 @@ def test_a_tree_whose_gathered_keys_would_be_huge_is_computed_by_blocks(device):
 
 
 def trainer_on(device, model=None, **keys):
-    learner = LearnerSection(lr=1e-6, max_logprob_mismatch=100, micro_batch_tokens=64, **keys)
+    learner = plain_settings(LearnerSection, lr=1e-6, max_logprob_mismatch=100, micro_batch_tokens=64, **keys)
     return Trainer(make_config(learner, dtype="bfloat16"), (model or make_model()).to(device))
 
 

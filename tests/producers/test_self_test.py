@@ -18,6 +18,7 @@ from gvm_stream.producers.engines.base import Completion, Engine, Request
 from gvm_stream.producers.engines.transformers.engine import TransformersEngine
 from gvm_stream.producers.self_test import TEMPERATURES, judge, sample_early, self_test, suspect_of
 from tests.support.families import save_family
+from tests.support.plain import plain_settings
 from tests.support.tiny_models import full_forward_logprobs, save_tiny_model
 
 MAX_LENGTH = 60
@@ -171,8 +172,10 @@ def test_a_fault_of_the_size_of_rounding_is_found_by_its_direction(fault, name: 
 
 
 def test_a_failure_with_speculative_decoding_names_it(model: Path, tmp_path: Path) -> None:
-    suspect = suspect_of(ProducerSection(engine="vllm", engine_options={"speculative_config": {"method": "ngram"}}))
+    suspect = suspect_of(
+        plain_settings(ProducerSection, engine="vllm", engine_options={"speculative_config": {"method": "ngram"}})
+    )
     other = save_tiny_model(tmp_path, "qwen2", seed=1) / "model.safetensors"
     with pytest.raises(ModelError, match=r"55005\); leave out producer.engine_options.speculative_config"):
         self_test(engine_for(model), other, model_path=str(model), dtype="float32", max_length=60, suspect=suspect)
-    assert not suspect_of(ProducerSection(engine="vllm"))
+    assert not suspect_of(plain_settings(ProducerSection, engine="vllm"))

@@ -27,6 +27,7 @@ from tests.support.doubles import (
     IMPOSSIBLE,
     text_tokens,
 )
+from tests.support.plain import plain_settings
 from tests.support.sessions import FOR_EVER, MAX_TOKENS, order, staged
 from tests.support.verifier_pool import FAULTS
 
@@ -412,7 +413,7 @@ async def test_orders_asked_for_follow_what_the_engine_can_keep_running(tmp_path
 
 async def test_evaluations_have_their_own_sampling(tmp_path: Path) -> None:
     async with staged(
-        tmp_path, max_tokens=9, evaluation=EvalSection(temperature=0.6, top_p=0.9, max_tokens=20)
+        tmp_path, max_tokens=9, evaluation=plain_settings(EvalSection, temperature=0.6, top_p=0.9, max_tokens=20)
     ) as stage:
         asked, submit = {}, stage.engine.submit
 

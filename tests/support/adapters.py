@@ -10,6 +10,7 @@ import torch
 from gvm_stream.config import LearnerSection
 from gvm_stream.learner.lora import adapter_file, adapter_weights, add_adapter
 from gvm_stream.models.loading import load_base
+from tests.support.plain import plain_settings
 
 RANK = 4
 
@@ -19,7 +20,9 @@ class Adapted:
 
     def __init__(self, base: Path, path: Path, seed: int, *, dtype="float32", quantization="", **learner) -> None:
         self.path, (self.model, _) = path, load_base(str(base), getattr(torch, dtype), quantization=quantization)
-        add_adapter(self.model, LearnerSection(**{"lora_rank": RANK, "lora_alpha": 6.0, **learner}), None)
+        add_adapter(
+            self.model, plain_settings(LearnerSection, **{"lora_rank": RANK, "lora_alpha": 6.0, **learner}), None
+        )
         torch.manual_seed(seed)
         for name, factor in self.model.named_parameters():
             if ".lora_" in name:

@@ -15,6 +15,7 @@ from gvm_stream.learner.main import history
 from gvm_stream.stream.metrics import Metrics
 from gvm_stream.stream.protocol.messages import TrainGroup
 from tests.support import training as small
+from tests.support.plain import plain_settings
 from tests.support.scripted_feed import Killed, ScriptedFeed
 from tests.support.stream_processes import ROOT
 
@@ -28,12 +29,19 @@ def batches() -> list[TrainGroup]:
 
 def learner(folder: Path, feed: ScriptedFeed, steps: int = STEPS, limit_given: bool = False, **more) -> Learner:
     torch.set_num_threads(1)
-    config = Config(
-        run=RunSection(dir=str(folder), steps=steps),
+    config = plain_settings(
+        Config,
+        run=plain_settings(RunSection, dir=str(folder), steps=steps),
         model=ModelSection(path=str(ROOT / "examples" / "arithmetic" / "model")),
         data=DataSection(train="-"),
-        learner=LearnerSection(
-            lr=1e-3, warmup_steps=4, weight_decay=0.1, checkpoint_every=EVERY, max_logprob_mismatch=100.0, **more
+        learner=plain_settings(
+            LearnerSection,
+            lr=1e-3,
+            warmup_steps=4,
+            weight_decay=0.1,
+            checkpoint_every=EVERY,
+            max_logprob_mismatch=100.0,
+            **more,
         ),
         metrics=MetricsSection(port=0),
     )

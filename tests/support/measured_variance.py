@@ -15,6 +15,7 @@ from gvm_stream.learner.distributed.sharding import shard
 from gvm_stream.learner.lora import add_adapter
 from gvm_stream.learner.trainer import Trainer
 from gvm_stream.learner.variance.measured_variance import TimeBudget
+from tests.support.plain import plain_settings
 from tests.support.training import PROMPT, make_config, make_model, train, varied_groups
 
 
@@ -25,14 +26,14 @@ def without_time_limit():
 def _model(lora_rank: int):
     model = make_model()
     if lora_rank:
-        add_adapter(model, LearnerSection(lora_rank=lora_rank), None)
+        add_adapter(model, plain_settings(LearnerSection, lora_rank=lora_rank), None)
     return model
 
 
 def measured_pairs(ranks: Ranks, dtype: str, lora_rank: int) -> tuple[float, float]:
     """Return the measured variances of four pairs, and of equal groups of two."""
-    model, config = _model(lora_rank), make_config(LearnerSection(lora_rank=lora_rank), dtype=dtype)
-    config = replace(config, allocation=AllocationSection(variance_target=0.5, rollouts_per_prompt=2))
+    model, config = _model(lora_rank), make_config(plain_settings(LearnerSection, lora_rank=lora_rank), dtype=dtype)
+    config = replace(config, allocation=plain_settings(AllocationSection, variance_target=0.5, rollouts_per_prompt=2))
     trainer = Trainer(config, shard(model, ranks, "cpu", dtype) if ranks.size > 1 else model, ranks)
     with without_time_limit():
         found = train(trainer, *varied_groups(0, 4)).stats.variance

@@ -17,6 +17,7 @@ from gvm_stream.learner.step.batch_plan import BatchPlan
 from gvm_stream.learner.step.micro_batches import PassPlanner
 from gvm_stream.learner.step.mini_batches import MiniBatch, parts_to_measure
 from gvm_stream.sample import Sample, SampleGroup
+from tests.support.plain import plain_settings
 
 GROUP, PROMPT, MAX_TOKENS, LIMIT = 8, 100, 3072, 16_384
 
@@ -27,7 +28,7 @@ def batch_of(rollouts: int, seed: int) -> MiniBatch:
     for number in range(rollouts // GROUP):
         lengths = np.clip(830 * random.lognormal(-0.32, 0.8, GROUP), 1, MAX_TOKENS).astype(int)
         rows = [replace(Sample.of(ids[:PROMPT], ids[:n], np.zeros(n, np.float32)), group_id=number) for n in lengths]
-        shadow = random.random() < AllocationSection().shadow_uniform
+        shadow = random.random() < plain_settings(AllocationSection).shadow_uniform
         prompt = {"prompt_ids": ids[:PROMPT], "solution_ids": ids[:0], "weight": 1.0, "prior": (1, 1)}
         groups.append(SampleGroup(id=number, shadow=shadow, rollouts=tuple(rows), samples=tuple(rows), **prompt))
     return MiniBatch(groups, [row for group in groups for row in group.samples])
@@ -35,7 +36,7 @@ def batch_of(rollouts: int, seed: int) -> MiniBatch:
 
 def count(rollouts: int, ranks: int) -> dict[str, float]:
     """Return means over ten batches, and the figures of the one that is measured."""
-    planner, every = PassPlanner.on("cuda", LIMIT, ranks), LearnerSection().measure_every
+    planner, every = PassPlanner.on("cuda", LIMIT, ranks), plain_settings(LearnerSection).measure_every
     batches = [batch_of(rollouts, seed) for seed in range(every)]
     shares = dict.fromkeys(range(rollouts // GROUP), 1.0)
     parts = parts_to_measure(batches[0], BatchPlan((), {}, (), 0, shares, ()), planner, seed=0)

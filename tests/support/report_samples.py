@@ -12,9 +12,10 @@ from gvm_stream.broker.history.record import Record
 from gvm_stream.broker.history.report import build_report, environment
 from gvm_stream.broker.history.rows import EvalRow, StepRow
 from gvm_stream.config import Config, DataSection, ModelSection
+from tests.support.plain import plain_settings
 from tests.support.status_samples import NOISE, STATS
 
-CONFIG = Config(model=ModelSection(path="model"), data=DataSection(train="train.jsonl"))
+CONFIG = plain_settings(Config, model=ModelSection(path="model"), data=DataSection(train="train.jsonl"))
 TOKENS = {
     "pending": 0, "trained": 80_000, "zero_signal": 100_000, "stale": 3000, "cancelled": 2000, "failed": 500,
     "unscorable": 500, "evaluation": 60_000,

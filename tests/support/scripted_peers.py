@@ -32,6 +32,7 @@ from gvm_stream.stream.protocol import messages as m
 from gvm_stream.stream.protocol.link import identity_of
 from gvm_stream.stream.protocol.payload import fill, frames_of, pack, rollout_ids_of
 from gvm_stream.tasks.data.prompts import Prompt, PromptSet
+from tests.support.plain import plain_settings
 
 T = TypeVar("T", bound=m.Message)
 
@@ -49,14 +50,15 @@ def config(*, steps: int = 4, per_step: int = 2, every: int = 0, progress_s: flo
         "max_lag": 0,
         "max_attempts": 3,
     }
-    return Config(
-        run=RunSection(steps=steps),
+    return plain_settings(
+        Config,
+        run=plain_settings(RunSection, steps=steps),
         model=ModelSection(path="model"),
         data=DataSection(train="train.jsonl"),
-        allocation=AllocationSection(**(plain | allocation)),
-        learner=LearnerSection(checkpoint_every=2),
+        allocation=plain_settings(AllocationSection, **(plain | allocation)),
+        learner=plain_settings(LearnerSection, checkpoint_every=2),
         stream=StreamSection(heartbeat_s=1, silence_s=10, progress_s=progress_s),
-        eval=EvalSection(prompts=4, samples=1, every_steps=every, curve_samples=1),
+        eval=plain_settings(EvalSection, prompts=4, samples=1, every_steps=every, curve_samples=1),
     )
 
 

@@ -41,6 +41,7 @@ from tests.support.doubles import (
     scripted_allocator,
     text_tokens,
 )
+from tests.support.plain import plain_settings
 
 SLOTS, MAX_TOKENS = 4, 12
 FOR_EVER = 10_000_000
@@ -129,17 +130,18 @@ async def staged(
     limit_s: float = 8,
     max_tokens: int = MAX_TOKENS,
     verifier: VerifierSection = VerifierSection(),  # noqa: B008 (frozen)
-    learner: LearnerSection = LearnerSection(),  # noqa: B008 (frozen)
-    evaluation: EvalSection = EvalSection(),  # noqa: B008 (frozen)
+    learner: LearnerSection = plain_settings(LearnerSection),  # noqa: B008 (frozen)
+    evaluation: EvalSection = plain_settings(EvalSection),  # noqa: B008 (frozen)
 ) -> AsyncIterator[Stage]:
     """A session beside the block; the block ends when the session has."""
-    config = Config(
+    config = plain_settings(
+        Config,
         model=ModelSection(path="m"),
         eval=evaluation,
         data=DataSection(train="t"),
         stream=local_stream(heartbeat_s=heartbeat_s, silence_s=max(silence_s, 3 * heartbeat_s), progress_s=progress_s),
         sampling=SamplingSection(max_tokens=max_tokens),
-        producer=ProducerSection(slots=SLOTS),
+        producer=plain_settings(ProducerSection, slots=SLOTS),
         verifier=verifier,
         learner=learner,
     )

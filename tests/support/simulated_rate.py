@@ -9,12 +9,13 @@ from gvm_stream.learner.learning_rate.lr_bounds import rate_bounds
 from gvm_stream.learner.learning_rate.lr_warning import TOTAL_SHARE, RateWarning
 from gvm_stream.learner.learning_rate.measured_lr import MeasuredRate, Movement
 from gvm_stream.learner.learning_rate.target_kl import SMALL_MODEL, BatchShape
+from tests.support.plain import plain_settings
 
 ROLLOUTS, BATCHES, ENTROPY = 64, 100, 0.5
 
 
 def shape(tokens=30, lag=1, rollouts=ROLLOUTS, batches=BATCHES, parameters=SMALL_MODEL, **keys):
-    learner = LearnerSection(**{"lr": "auto", "schedule": "linear"} | keys)
+    learner = plain_settings(LearnerSection, **{"lr": "auto", "schedule": "linear"} | keys)
     return BatchShape(learner, rollouts, tokens, learner.mini_batches, batches, lag, parameters)
 
 

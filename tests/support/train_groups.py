@@ -12,17 +12,19 @@ from gvm_stream.learner.step.batch_plan import plan_batch
 from gvm_stream.methods import Methods
 from gvm_stream.stream.protocol.messages import TrainGroup, TrainRollout
 from gvm_stream.stream.protocol.samples import decode_group
+from tests.support.plain import plain_settings
 
 RLOO = TrainingObjective(Rloo(), PolicyGradient(), "seq_sum", delta_l_power=1.0, max_tokens=100)
 
 
 def planned(groups, objective: TrainingObjective, max_lag: int, step: int = 0, shown: str = "none", **options):
     """Plan a batch as the trainer does. `shown` and `options` are those of the demonstrations."""
-    config = Config(
+    config = plain_settings(
+        Config,
         model=ModelSection(path="-"),
         data=DataSection(train="-", solution_column="solution"),
         sampling=SamplingSection(max_tokens=objective.max_tokens),
-        learner=LearnerSection(demonstrations=shown, demonstrations_options=options),
+        learner=plain_settings(LearnerSection, demonstrations=shown, demonstrations_options=options),
     )
     methods = Methods(config, objective.advantage, objective.loss)
     return plan_batch([decode_group(one) for one in groups], objective, methods, max_lag, step)

@@ -14,6 +14,7 @@ from gvm_stream.allocator.coefficients import rloo
 from gvm_stream.config import AllocationSection, Config, DataSection, LearnerSection, ModelSection, SamplingSection
 from gvm_stream.learner.trainer import StepResult, Trainer
 from gvm_stream.stream.protocol.messages import TrainGroup, TrainRollout
+from tests.support.plain import plain_settings
 
 PROMPT = [1, 2, 3]
 
@@ -36,10 +37,11 @@ def make_model() -> LlamaForCausalLM:
 
 
 def make_config(learner: LearnerSection, max_lag: int = 1, temperature: float = 1.0, dtype: str = "float32") -> Config:
-    return Config(
+    return plain_settings(
+        Config,
         model=ModelSection(path="-", dtype=dtype),
         data=DataSection(train="-"),
-        allocation=AllocationSection(max_lag=max_lag),
+        allocation=plain_settings(AllocationSection, max_lag=max_lag),
         sampling=SamplingSection(temperature=temperature),
         learner=learner,
     )
@@ -98,7 +100,9 @@ def bits(trainer: Trainer, model: LlamaForCausalLM) -> list[bytes]:
 def first_gradient(trainer: Trainer) -> Tensor:
     """After one step the first moment is (1 - beta1) times the gradient."""
     state = trainer.state_dict()["optimizer"]
-    return torch.cat([state[name]["exp_avg"].flatten() for name in sorted(state)]) / (1 - LearnerSection().betas[0])
+    return torch.cat([state[name]["exp_avg"].flatten() for name in sorted(state)]) / (
+        1 - plain_settings(LearnerSection).betas[0]
+    )
 
 
 def varied_groups(seed: int, groups: int = 16, **of_rollouts) -> list[TrainGroup]:

@@ -24,6 +24,7 @@ from gvm_stream.stream.protocol import messages as m
 from gvm_stream.tasks.data.prompt_store import load_prompt_set, save_prompt_set
 from gvm_stream.tasks.data.prompts import Prompt, PromptSet
 from tests.support import ROOT
+from tests.support.plain import plain_settings
 from tests.support.scripted_peers import config, ready, rollout_of
 
 MODEL = ROOT / "examples" / "arithmetic" / "model"
@@ -144,7 +145,7 @@ async def test_a_run_continues_if_they_cannot_be_written(tmp_path, caplog):
 
 @pytest.fixture
 def run(tmp_path):
-    settings = Config(model=ModelSection(path=str(MODEL)), data=DataSection(train="-"))
+    settings = plain_settings(Config, model=ModelSection(path=str(MODEL)), data=DataSection(train="-"))
     (tmp_path / "config.json").write_bytes(written(settings))
     prompts = tuple(Prompt(id=f"train-{i}", text=f"{i}+1=", tokens=b"", answer=str(i + 1)) for i in range(4))
     save_prompt_set(PromptSet(train=prompts, heldout=(), bad_rows=(), end_tokens=()), tmp_path / "prompts.msgpack")

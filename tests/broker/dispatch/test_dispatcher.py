@@ -18,6 +18,7 @@ from gvm_stream.stream.metrics import Metrics
 from gvm_stream.stream.protocol import messages as m
 from gvm_stream.stream.protocol.payload import pack, rollout_ids_of, unpack
 from tests.support.desk import Desk, producer
+from tests.support.plain import plain_settings
 from tests.support.scripted_peers import config, done, prompt_set, rollout_of
 
 
@@ -131,7 +132,10 @@ def test_rollouts_whose_group_is_over_are_to_be_cancelled_and_their_results_are_
         shadow_uniform=0,
         max_rollouts=32,
     )
-    d, peer = Desk(msgspec.structs.replace(settings, learner=LearnerSection(advantage="allocated"))), producer()
+    d, peer = (
+        Desk(msgspec.structs.replace(settings, learner=plain_settings(LearnerSection, advantage="allocated"))),
+        producer(),
+    )
     groups: dict[str, list[m.WorkOrder]] = {}
     for order in d.training(peer):
         groups.setdefault(order.prompt, []).append(order)
@@ -171,7 +175,7 @@ def test_grad_sq_norms_come_from_the_learner_or_from_producers_never_from_both()
     """They are in different units."""
     seen = {}
     for energies in ("off", "lm_head"):
-        section = LearnerSection(energies="lm_head" if energies == "lm_head" else "off")
+        section = plain_settings(LearnerSection, energies="lm_head" if energies == "lm_head" else "off")
         d, peer = Desk(msgspec.structs.replace(config(), learner=section)), producer()
         for order in d.training(peer):
             d.tell(peer, with_outcome(grad_sq_norm=1e6)(rollout_of(order)))
@@ -331,7 +335,9 @@ def test_without_a_spool_only_payloads_are_kept() -> None:
 @pytest.mark.parametrize(("method", "sent"), [("none", b""), ("dypo", b"\x07\x00\x00\x00")])
 def test_solutions_go_to_the_learner_only_if_a_method_takes_them(method: str, sent: bytes) -> None:
     data = DataSection(train="train.jsonl", solution_column="solution")
-    settings = msgspec.structs.replace(config(), data=data, learner=LearnerSection(demonstrations=method))
+    settings = msgspec.structs.replace(
+        config(), data=data, learner=plain_settings(LearnerSection, demonstrations=method)
+    )
     prompts = prompt_set()
     solved = tuple(msgspec.structs.replace(prompt, solution=b"\x07\x00\x00\x00") for prompt in prompts.train)
     d, peer = Desk(settings, prompts=msgspec.structs.replace(prompts, train=solved)), producer()
@@ -344,7 +350,9 @@ def test_solutions_go_to_the_learner_only_if_a_method_takes_them(method: str, se
 def test_rollouts_start_after_a_part_of_the_solution_that_the_learner_has_in_the_prompt() -> None:
     solution = np.arange(100, 140, dtype="<i4")
     data = DataSection(train="train.jsonl", solution_column="solution", solution_starts=3)
-    settings = msgspec.structs.replace(config(), data=data, learner=LearnerSection(demonstrations="dypo"))
+    settings = msgspec.structs.replace(
+        config(), data=data, learner=plain_settings(LearnerSection, demonstrations="dypo")
+    )
     prompts = prompt_set()
     solved = tuple(msgspec.structs.replace(prompt, solution=solution.tobytes()) for prompt in prompts.train)
     d, peer = Desk(settings, prompts=msgspec.structs.replace(prompts, train=solved)), producer()

@@ -41,6 +41,7 @@ from gvm_stream.stream.metrics import Metrics
 from gvm_stream.tasks.data.prompt_store import load_prompt_set
 from tests.support import ROOT, journalled_run, killed_runs
 from tests.support.allocator_host import run_steps, scored
+from tests.support.plain import plain_settings
 
 STORED = ROOT / "tests" / "stored"
 SETTLED = 14
@@ -55,13 +56,16 @@ def run(tmp_path: Path) -> Path:
 
 def test_a_run_of_the_first_release_continues_whole(run: Path) -> None:
     prompts = load_prompt_set(run / "prompts.msgpack")
-    config = Config(
-        run=RunSection(steps=40),
+    config = plain_settings(
+        Config,
+        run=plain_settings(RunSection, steps=40),
         model=ModelSection(path="-"),
         data=DataSection(train="-"),
         sampling=SamplingSection(max_tokens=40),
-        allocation=AllocationSection(policy="neyman", prompts_per_step=4, rollouts_per_prompt=4, min_rollouts=2),
-        eval=EvalSection(prompts=10, samples=2, every_steps=4),
+        allocation=plain_settings(
+            AllocationSection, policy="neyman", prompts_per_step=4, rollouts_per_prompt=4, min_rollouts=2
+        ),
+        eval=plain_settings(EvalSection, prompts=10, samples=2, every_steps=4),
     )
     lengths = [len(prompt.tokens) // 4 for prompt in prompts.train]
     heldout = [prompt.id for prompt in prompts.heldout[:10]]

@@ -16,6 +16,7 @@ from gvm_stream.config import EvalSection, RunSection
 from gvm_stream.stream.metrics import Metrics
 from gvm_stream.stream.protocol import messages as m
 from gvm_stream.verify.reward.history import RewardHistory
+from tests.support.plain import plain_settings
 from tests.support.report_samples import report as report_of
 from tests.support.scripted_peers import Learner, config, done, prompt_set, ready, rollout_of
 
@@ -121,7 +122,12 @@ def test_the_status_expects_the_end_at_the_pace_so_far():
     stage, _, _ = ready(with_budget(epochs=0.5), p=30)
     stage.play(until=lambda: stage.broker.dispatcher.state.allocator.committed_steps == 2)
     assert stage.broker.status(stage.now).steps == 10
-    assert Spent(100, 30.0, 0.0, 0.0).expected_steps(RunSection(max_seconds=120, max_generated_tokens=1000), 5) == 20
+    assert (
+        Spent(100, 30.0, 0.0, 0.0).expected_steps(
+            plain_settings(RunSection, max_seconds=120, max_generated_tokens=1000), 5
+        )
+        == 20
+    )
 
 
 @pytest.mark.parametrize(
@@ -221,7 +227,7 @@ def test_a_run_that_never_had_a_signal_or_has_lost_it_fails_with_the_cause(monke
 def test_an_evaluation_may_be_longer_than_training_allows():
     plain = config(steps=1)
     longest = plain.sampling.max_tokens + 5
-    given = replace(plain, eval=EvalSection(prompts=4, max_tokens=longest, temperature=0.0))
+    given = replace(plain, eval=plain_settings(EvalSection, prompts=4, max_tokens=longest, temperature=0.0))
     dispatcher = Dispatcher(given, prompt_set(), Metrics("allocator"), durable=False)
     dispatcher.published(0, 0)
     peer = Peer(b"p", "producer", "p", 1, last_seen_at=0.0, joined_at=0.0, slots=99, version=0)

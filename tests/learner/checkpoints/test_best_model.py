@@ -15,12 +15,15 @@ from gvm_stream.learner.checkpoints.best_model import BestModel, BestState, best
 from gvm_stream.runner.export import checkpoint_of
 from gvm_stream.stream.protocol.messages import Evaluated
 from gvm_stream.stream.weights.publish import delete_old_versions, published_versions
+from tests.support.plain import plain_settings
 from tests.support.report_samples import eval_row
 
 
 def best_model(run: Path) -> BestModel:
     (run / "weights").mkdir(parents=True, exist_ok=True)
-    return BestModel(run, EvalSection(every_steps=10), 25, lambda folder: (folder / "config.json").touch())
+    return BestModel(
+        run, plain_settings(EvalSection, every_steps=10), 25, lambda folder: (folder / "config.json").touch()
+    )
 
 
 def publish(best: BestModel, run: Path, step: int, version: int = 0) -> None:
@@ -43,7 +46,7 @@ def test_an_adapter_leaves_no_file_by_which_it_would_pass_for_a_whole_model(tmp_
         (folder / "adapter_config.json").touch()
         return True
 
-    of_adapters = BestModel(tmp_path, EvalSection(every_steps=10), 25, id, write_adapter)
+    of_adapters = BestModel(tmp_path, plain_settings(EvalSection, every_steps=10), 25, id, write_adapter)
     for best, step in (best_model(tmp_path), 10), (of_adapters, 20):
         publish(best, tmp_path, step)
         best.evaluated(Evaluated(newest=step, best=step))

@@ -16,6 +16,7 @@ from gvm_stream.learner.model import load_model
 from gvm_stream.learner.trainer import Trainer
 from gvm_stream.stream.protocol.messages import TrainGroup
 from tests.support.checkpoints import make_saver, tokenizer
+from tests.support.plain import plain_settings
 from tests.support.training import group, make_config, make_model, rollout
 
 __all__ = ["tokenizer"]  # a fixture
@@ -48,7 +49,9 @@ def make_groups(step: int) -> list[TrainGroup]:
 
 @pytest.mark.parametrize("method", METHODS)
 def test_a_resumed_run_is_the_uninterrupted_one_bit_for_bit(method: str, tmp_path: Path, tokenizer: str) -> None:
-    config = make_config(LearnerSection(**{"lr": 1e-3, "warmup_steps": 5, "weight_decay": 0.1} | METHODS[method]))
+    config = make_config(
+        plain_settings(LearnerSection, **{"lr": 1e-3, "warmup_steps": 5, "weight_decay": 0.1} | METHODS[method])
+    )
     model = make_model()
     start = model.lm_head.weight.detach().clone()
     trainer = Trainer(config, model)

@@ -29,6 +29,7 @@ from gvm_stream.learner.model import load_model
 from gvm_stream.learner.trainer import Trainer
 from tests.support import training as small
 from tests.support.checkpoints import make_saver, tokenizer
+from tests.support.plain import plain_settings
 from tests.support.tiny_models import tiny_model
 
 __all__ = ["tokenizer"]  # a fixture
@@ -120,7 +121,7 @@ def test_a_checkpoint_gives_back_equal_bits(tmp_path: Path, tokenizer: str) -> N
 
 def test_a_resumed_run_is_the_uninterrupted_one_bit_for_bit(tmp_path: Path, tokenizer: str) -> None:
     """6 steps, and 3 + 3 with a checkpoint between them: parameters, moments, losses, rates, random numbers."""
-    config = small.make_config(LearnerSection(lr=1e-3, warmup_steps=5, weight_decay=0.1))
+    config = small.make_config(plain_settings(LearnerSection, lr=1e-3, warmup_steps=5, weight_decay=0.1))
     batches = [small.good_and_bad(small.make_model(), number) for number in range(7)]
     random.seed(1)
     np.random.seed(2)

@@ -37,6 +37,7 @@ from tests.support.families import save_family
 from tests.support.gate import Gate
 from tests.support.kl_reference import ESTIMATORS, steps_with_reference
 from tests.support.measured_variance import exact_pairs, measured_pairs
+from tests.support.plain import plain_settings
 from tests.support.routers import router
 from tests.support.scripted_feed import ScriptedFeed
 from tests.support.stream_processes import (
@@ -107,8 +108,14 @@ def make_groups(step: int, off_by: float = 0.0) -> list[TrainGroup]:
 
 
 def make_trainer(loss: str, model: PreTrainedModel, ranks: Ranks) -> Trainer:
-    learner = LearnerSection(
-        lr=1e-3, loss=loss, micro_batch_tokens=128, weight_decay=0.1, warmup_steps=4, max_logprob_mismatch=20.0
+    learner = plain_settings(
+        LearnerSection,
+        lr=1e-3,
+        loss=loss,
+        micro_batch_tokens=128,
+        weight_decay=0.1,
+        warmup_steps=4,
+        max_logprob_mismatch=20.0,
     )
     if loss in ("pg", "muon"):
         learner = msgspec.structs.replace(learner, reduce_gradients="step")
@@ -151,7 +158,7 @@ def run_steps(loss: str, ranks: Ranks, folder: Path) -> dict[str, Any]:
 def first_update_kl(ranks: Ranks, dtype: str) -> float:
     """The weights are bfloat16 values, whose last bit is far larger than the update."""
     model = shard(make_model("qwen2").bfloat16().float(), ranks, "cpu", dtype)
-    learner = LearnerSection(lr=2e-6, mini_batches=2, micro_batch_tokens=128, max_logprob_mismatch=20.0)
+    learner = plain_settings(LearnerSection, lr=2e-6, mini_batches=2, micro_batch_tokens=128, max_logprob_mismatch=20.0)
     return (
         Trainer(make_config(learner, dtype=dtype), model, ranks).train(0, make_groups(0), lambda: None).stats.update_kl
     )
@@ -163,7 +170,9 @@ def logprobs_of(canary: Canary) -> torch.Tensor:
 
 def reductions(when: str, ranks: Ranks) -> tuple[int, int]:
     """The passes of a step, and how often gradients are sent in them."""
-    learner = LearnerSection(micro_batch_tokens=64, max_logprob_mismatch=20.0, measure_every=0, reduce_gradients=when)
+    learner = plain_settings(
+        LearnerSection, micro_batch_tokens=64, max_logprob_mismatch=20.0, measure_every=0, reduce_gradients=when
+    )
     trainer = Trainer(make_config(learner), shard(make_model("qwen2"), ranks, "cpu", "float32"), ranks)
     passes = []
     with patch.object(_Collective, "__call__", autospec=True, side_effect=_Collective.__call__) as calls:
@@ -173,7 +182,9 @@ def reductions(when: str, ranks: Ranks) -> tuple[int, int]:
 
 def measured_rates(ranks: Ranks) -> list[float]:
     model = make_model("qwen2")
-    learner = LearnerSection(lr="auto", mini_batches=2, micro_batch_tokens=128, max_logprob_mismatch=20.0)
+    learner = plain_settings(
+        LearnerSection, lr="auto", mini_batches=2, micro_batch_tokens=128, max_logprob_mismatch=20.0
+    )
     trainer = Trainer(make_config(learner), shard(model, ranks, "cpu", "float32"), ranks)
     return [trainer.train(step, make_groups(step), lambda: None).stats.lr for step in range(STEPS)]
 
@@ -186,7 +197,9 @@ def published_in_place(ranks: Ranks) -> dict[str, tuple[bool, int]]:
         for rows in (1, 5):  # the second rank has none of them, or fewer
             model.register_parameter(f"odd{rows}", torch.nn.Parameter(torch.arange(3.0 * rows).view(rows, 3)))
         model, feed, equal, gathered = shard(model, ranks, "cpu", "bfloat16"), ScriptedFeed(), True, 0
-        config = msgspec.structs.replace(make_config(LearnerSection()), model=ModelSection(path="-", dtype="bfloat16"))
+        config = msgspec.structs.replace(
+            make_config(plain_settings(LearnerSection)), model=ModelSection(path="-", dtype="bfloat16")
+        )
         with TemporaryDirectory(dir="/dev/shm") as own:
             publisher = Publisher(config, Path(ranks.share(own)), model, feed.shared(), ranks)
             for version in range(KEEP + 1):

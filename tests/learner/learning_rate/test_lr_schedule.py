@@ -11,6 +11,7 @@ from gvm_stream.config import LearnerSection
 from gvm_stream.learner.learning_rate.lr_schedule import LearningRates, rate_scale
 from gvm_stream.learner.step.step_metrics import StepMetrics
 from gvm_stream.stream.protocol.messages import NoiseStats
+from tests.support.plain import plain_settings
 from tests.support.training import make_config
 
 NONE = StepMetrics.joined([])
@@ -18,7 +19,7 @@ NONE = StepMetrics.joined([])
 
 def rates(*measured: tuple[float, float], **learner: float) -> LearningRates:
     """After measurements of signal and variance."""
-    found = LearningRates(make_config(LearnerSection(**learner)))
+    found = LearningRates(make_config(plain_settings(LearnerSection, **learner)))
     for signal, variance in measured:
         found.measured(
             NoiseStats(variance=variance, standard_error=0.0, signal=signal, tokens=1, allocated=None, shadow=None)
@@ -54,6 +55,6 @@ def test_the_scaled_step_is_the_best_one_on_a_parabola(distance: float, variance
 def test_a_cosine_with_a_floor_decays_as_that_of_transformers(warmup: int, floor: float) -> None:
     optimizer = torch.optim.SGD([torch.zeros(1)], lr=1.0)
     (expected,) = get_scheduler("cosine_with_min_lr", optimizer, warmup, 40, {"min_lr_rate": floor}).lr_lambdas
-    learner = LearnerSection(schedule="cosine", warmup_steps=warmup, min_lr_ratio=floor)
+    learner = plain_settings(LearnerSection, schedule="cosine", warmup_steps=warmup, min_lr_ratio=floor)
     for step in range(warmup, 41):
         assert rate_scale(learner, step, 40) == pytest.approx(expected(step))

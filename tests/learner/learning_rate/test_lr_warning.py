@@ -7,6 +7,7 @@ import pytest
 from gvm_stream.config import LearnerSection
 from gvm_stream.learner.learning_rate.measured_lr import Movement
 from gvm_stream.learner.learning_rate.target_kl import warm_up
+from tests.support.plain import plain_settings
 from tests.support.simulated_rate import BATCHES, Run
 
 LONG = {"tokens": 100, "mini_batches": 4}
@@ -39,7 +40,7 @@ def test_a_rate_that_has_wrecked_smollm2_on_calls_is_warned_of_by_its_mismatch(k
         run = Run(0, lr=1.5e-4)
         run.given.begin_batch(run.batch, run.bounds)
         for batch, (kl, entropy) in enumerate(zip(kls, entropies, strict=True)):
-            rate = 1.5e-4 / warm_up(LearnerSection(), 2 * batch)
+            rate = 1.5e-4 / warm_up(plain_settings(LearnerSection), 2 * batch)
             run.given.observe(Movement(kl, entropy), rate, scale * max((0, *mismatches[:batch])))
         assert bool(run.warning) == (scale == 1)
 

@@ -19,6 +19,7 @@ from gvm_stream.learner.learning_rate.target_kl import warm_up
 from gvm_stream.learner.learning_rate.update_kl import UpdateKl
 from gvm_stream.learner.trainer import Trainer
 from tests.support import ROOT
+from tests.support.plain import plain_settings
 from tests.support.training import make_config, make_model, varied_groups
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled, unavailable or uninitialized")
@@ -28,7 +29,7 @@ STORED = [*map(json.loads, (ROOT / "tests" / "stored" / "rates-0a835b18.jsonl").
 
 def learner(model=None, max_lag=1, **keys):
     keys = {"lr": "auto", "max_logprob_mismatch": 100.0} | keys
-    return Trainer(make_config(LearnerSection(**keys), max_lag), model or make_model())
+    return Trainer(make_config(plain_settings(LearnerSection, **keys), max_lag), model or make_model())
 
 
 def train(trainer, batches):
@@ -102,6 +103,8 @@ def test_a_rate_of_an_earlier_release_continues_as_it_was_and_rises_only_slowly(
     stats = train(restored(learner(lr=stored["lr"]), state, tmp_path), range(1, 5))
     assert stats[0].lr_warning == stored["warning"]
     if stored["lr"] == "auto":
-        peaks = [one.lr / warm_up(LearnerSection(), step) / stored["peak"] for step, one in enumerate(stats, 1)]
+        peaks = [
+            one.lr / warm_up(plain_settings(LearnerSection), step) / stored["peak"] for step, one in enumerate(stats, 1)
+        ]
         assert peaks[:3] == pytest.approx([1, 1, 1])
         assert peaks[3] <= 1.301

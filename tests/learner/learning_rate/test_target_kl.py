@@ -10,6 +10,7 @@ import torch
 from gvm_stream.config import LearnerSection
 from gvm_stream.learner.learning_rate.target_kl import drift
 from gvm_stream.learner.trainer import Trainer
+from tests.support.plain import plain_settings
 from tests.support.simulated_rate import shape
 from tests.support.training import good_and_bad, make_config, make_model, score, train
 
@@ -77,7 +78,7 @@ def test_more_momentum_and_more_steps_per_batch_each_allow_less_for_an_update():
 
 def test_the_kl_to_the_sampler_is_half_the_squared_log_ratio_of_the_trained_tokens():
     model = make_model()
-    sampler, trainer = copy.deepcopy(model), Trainer(make_config(LearnerSection(lr=1e-2)), model)
+    sampler, trainer = copy.deepcopy(model), Trainer(make_config(plain_settings(LearnerSection, lr=1e-2)), model)
     assert train(trainer, good_and_bad(sampler)).stats.sampler_kl == pytest.approx(0, abs=1e-10)
     ratios = torch.cat([score(model, tokens) - score(sampler, tokens) for tokens in ([4, 5], [6, 7, 8])])
     expected = float(ratios.square().mean() / 2)

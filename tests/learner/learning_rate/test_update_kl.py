@@ -21,6 +21,7 @@ from gvm_stream.stream.protocol.samples import decode_group
 from tests.support.effort import few
 from tests.support.emulated_cuda import emulated_cuda
 from tests.support.families import FAMILIES, save_family
+from tests.support.plain import plain_settings
 from tests.support.training import PROMPT, bits, make_config, make_model, varied_groups
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled, unavailable or uninitialized")
@@ -45,7 +46,7 @@ def exact_kl(before, after, groups, temperature):
 @pytest.mark.parametrize("temperature", [1.0, 0.6])
 def test_the_kl_is_that_of_the_whole_distributions_on_the_batch_before(temperature):
     model = make_model()
-    trainer = Trainer(make_config(LearnerSection(lr=3e-3), temperature=temperature), model)
+    trainer = Trainer(make_config(plain_settings(LearnerSection, lr=3e-3), temperature=temperature), model)
     first = varied_groups(0, groups=4)
     assert trainer.train(0, first, lambda: None).stats.update_kl is None  # it has trained on all that there is
     before = copy.deepcopy(model)
@@ -54,9 +55,9 @@ def test_the_kl_is_that_of_the_whole_distributions_on_the_batch_before(temperatu
 
 
 def test_the_likeliest_tokens_show_most_of_the_kl(monkeypatch):
-    whole = trained(LearnerSection(lr=3e-3), 2)[1].update_kl
+    whole = trained(plain_settings(LearnerSection, lr=3e-3), 2)[1].update_kl
     monkeypatch.setattr("gvm_stream.learner.learning_rate.update_kl.TOP_K", 9)  # of 12, which are about equally likely
-    assert 0.5 * whole < trained(LearnerSection(lr=3e-3), 2)[1].update_kl < whole
+    assert 0.5 * whole < trained(plain_settings(LearnerSection, lr=3e-3), 2)[1].update_kl < whole
 
 
 def test_the_measured_responses_are_of_other_prompts_than_the_update_and_of_bounded_length(monkeypatch):
@@ -68,7 +69,7 @@ def test_the_measured_responses_are_of_other_prompts_than_the_update_and_of_boun
 
 
 def test_the_log_probs_of_a_lagging_engine_do_not_count():
-    learner = LearnerSection(lr=1e-3, loss_options={"weights": "none"})
+    learner = plain_settings(LearnerSection, lr=1e-3, loss_options={"weights": "none"})
     exact, off = (trained(learner, 3, **keys) for keys in ({}, {"off_by": 0.4, "lag": 1}))
     assert off[-1].mismatch > 0.3
     assert [stats.update_kl for stats in off] == [stats.update_kl for stats in exact]
@@ -76,7 +77,10 @@ def test_the_log_probs_of_a_lagging_engine_do_not_count():
 
 def test_measuring_changes_no_update(monkeypatch):
     def weights():
-        trainer = Trainer(make_config(LearnerSection(lr=1e-3, mini_batches=2), dtype="bfloat16"), model := make_model())
+        trainer = Trainer(
+            make_config(plain_settings(LearnerSection, lr=1e-3, mini_batches=2), dtype="bfloat16"),
+            model := make_model(),
+        )
         measured = [trainer.train(k, varied_groups(k), lambda: None).stats.update_kl for k in range(2)]
         return measured, bits(trainer, model)
 
@@ -89,7 +93,7 @@ def test_measuring_changes_no_update(monkeypatch):
 @pytest.mark.essential
 @pytest.mark.parametrize("keys", [{}, {"mini_batches": 4}, {"optimizer": "muon"}, {"optimizer": "torch.optim:RAdam"}])
 def test_a_measured_rate_meets_its_target(keys):
-    stats = trained(LearnerSection(lr="auto", **keys))
+    stats = trained(plain_settings(LearnerSection, lr="auto", **keys))
     ratios = [one.update_kl / one.update_kl_target for one in stats[4:] if one.update_kl is not None]
     assert 1 / 3 < np.median(ratios) < 3
 
@@ -101,13 +105,13 @@ def coarse_model(lora_rank, dtype):
     model.to(torch.bfloat16)
     if not lora_rank:
         return model.float()
-    add_adapter(model.to(getattr(torch, dtype)), LearnerSection(lora_rank=lora_rank), None)
+    add_adapter(model.to(getattr(torch, dtype)), plain_settings(LearnerSection, lora_rank=lora_rank), None)
     return model
 
 
 @pytest.mark.parametrize("lora_rank", [0, 4])
 def test_the_rounding_of_bfloat16_does_not_lower_the_rate(lora_rank):
-    learner = LearnerSection(lr="auto", mini_batches=2, lora_rank=lora_rank)
+    learner = plain_settings(LearnerSection, lr="auto", mini_batches=2, lora_rank=lora_rank)
     models = {dtype: coarse_model(lora_rank, dtype) for dtype in ("float32", "bfloat16")}
     types = [one.dtype for one in models["bfloat16"].parameters()]
     exact, rounded = (trained(learner, model=model, dtype=dtype)[-1].lr for dtype, model in models.items())
@@ -118,14 +122,14 @@ def test_the_rounding_of_bfloat16_does_not_lower_the_rate(lora_rank):
 @pytest.mark.parametrize("family", few(FAMILIES, ["Qwen3.5", "gpt-oss", "LFM2", "Gemma-3"]))
 def test_an_adapter_on_bfloat16_weights_is_measured_in_float32_in_every_family(family, tmp_path):
     """This update is far below the rounding of bfloat16."""
-    learner = LearnerSection(lr=1e-6, lora_rank=4, mini_batches=2, max_logprob_mismatch=100.0)
+    learner = plain_settings(LearnerSection, lr=1e-6, lora_rank=4, mini_batches=2, max_logprob_mismatch=100.0)
     torch.manual_seed(0)
     add_adapter(model := load_model(str(save_family(family, tmp_path)), "bfloat16", "cpu"), learner, None)
     assert 0 < trained(learner, 1, model=model, dtype="bfloat16")[0].update_kl < 1e-6
 
 
 def test_a_model_that_is_bound_to_bfloat16_has_its_rounding_subtracted(monkeypatch):
-    learner = LearnerSection(lr="auto", mini_batches=2)
+    learner = plain_settings(LearnerSection, lr="auto", mini_batches=2)
     exact = trained(learner, model=coarse_model(0, "float32"))[-1].lr
     monkeypatch.setattr("gvm_stream.learner.learning_rate.update_kl.measures_in_float32", lambda *_: False)
     assert exact / 2 < trained(learner, model=coarse_model(0, "bfloat16"), dtype="bfloat16")[-1].lr < 2 * exact
@@ -142,7 +146,7 @@ def large_model_trained(way, monkeypatch):
     model.to(torch.bfloat16).float()
     monkeypatch.setattr(type(model), "num_parameters", lambda _: 8 * 10**9)
     monkeypatch.setattr("gvm_stream.learner.learning_rate.target_kl.BatchShape.target_kl", 2e-9)
-    learner, ranks = LearnerSection(lr="auto", mini_batches=2, max_logprob_mismatch=100.0), None
+    learner, ranks = plain_settings(LearnerSection, lr="auto", mini_batches=2, max_logprob_mismatch=100.0), None
     batches = [varied_groups(k) for k in range(6)]
     with ExitStack() as stack:
         if way == "sharded":
@@ -173,7 +177,7 @@ def test_the_emulated_gpu_misreads_such_an_update_in_tf32(monkeypatch):
 
 
 def test_a_given_rate_is_kept_and_warned_of_with_one_that_gets_no_warning():
-    learner = LearnerSection(lr=0.2, max_logprob_mismatch=100.0)
+    learner = plain_settings(LearnerSection, lr=0.2, max_logprob_mismatch=100.0)
     stats = trained(learner, 5)
     assert {one.lr for one in stats} == {0.2}
     advised = float(stats[-1].lr_warning.partition("about ")[2].split()[0])

@@ -22,9 +22,10 @@ from gvm_stream.learner.optimizers import adamw_8bit
 from gvm_stream.learner.optimizers.choice import make_optimizers
 from gvm_stream.learner.optimizers.together import Optimizers
 from tests.support import forks
+from tests.support.plain import plain_settings
 
 SETTINGS = {"lr": 1e-2, "betas": (0.8, 0.99), "weight_decay": 0.1}
-LEARNER = LearnerSection(optimizer="adamw_8bit", **SETTINGS)
+LEARNER = plain_settings(LearnerSection, optimizer="adamw_8bit", **SETTINGS)
 RAGGED = [(33, 300), (1, 130), (3, 20, 50), (40, 16), (70,)]
 
 
@@ -64,7 +65,12 @@ def test_rows_of_whole_blocks_take_the_steps_of_bitsandbytes(monkeypatch: pytest
 
 
 def test_other_rows_stay_close_to_plain_adamw_and_short_ones_equal_it() -> None:
-    found = zip(trained(RAGGED), trained(RAGGED, LearnerSection(**SETTINGS)), trained(RAGGED, steps=0), strict=True)
+    found = zip(
+        trained(RAGGED),
+        trained(RAGGED, plain_settings(LearnerSection, **SETTINGS)),
+        trained(RAGGED, steps=0),
+        strict=True,
+    )
     errors = [float((low - plain).norm() / (plain - start).norm()) for low, plain, start in found]
     assert all(0 < error < 0.02 for error in errors[:3])
     assert errors[3:] == [0, 0]

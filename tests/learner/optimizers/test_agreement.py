@@ -12,6 +12,7 @@ from gvm_stream.config import LearnerSection
 from gvm_stream.learner.optimizers.agreement import GradientAgreement
 from gvm_stream.learner.trainer import Trainer
 from gvm_stream.learner.variance.gradient_noise import GradientNoise
+from tests.support.plain import plain_settings
 from tests.support.training import group, make_config, make_model, rollout
 
 
@@ -80,7 +81,7 @@ def test_rollouts_that_are_left_out_do_not_count_as_trained() -> None:
         group(n, rollout(model, 2 * n, [4, 5], float(n < 3)), rollout(model, 2 * n + 1, [6, 7], float(n == 3)))
         for n in range(4)
     ]
-    trainer = Trainer(make_config(LearnerSection(gradient_agreement=0.97, measure_every=0)), model)
+    trainer = Trainer(make_config(plain_settings(LearnerSection, gradient_agreement=0.97, measure_every=0)), model)
     result = trainer.train(0, groups, lambda: None)
     assert result.trained
     trained, silent = (set(result.fates[fate]) for fate in (Disposition.TRAINED, Disposition.ZERO_SIGNAL))

@@ -14,10 +14,11 @@ from torch.distributed.tensor import DTensor, Shard, distribute_tensor
 from gvm_stream.config import LearnerSection
 from gvm_stream.errors import ConfigError
 from gvm_stream.learner.optimizers.choice import make_optimizers
+from tests.support.plain import plain_settings
 
 
 def make(model: nn.Module, **learner: Any) -> Any:
-    return make_optimizers(model, LearnerSection(**learner))
+    return make_optimizers(model, plain_settings(LearnerSection, **learner))
 
 
 def test_the_steps_are_those_of_the_class_itself_with_the_given_options() -> None:

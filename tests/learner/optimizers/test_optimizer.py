@@ -11,6 +11,7 @@ from gvm_stream.learner.learning_rate.lr_schedule import rate_scale
 from gvm_stream.learner.optimizers.adamw import make_optimizer
 from gvm_stream.learner.optimizers.choice import make_optimizers
 from gvm_stream.learner.optimizers.gradient_clipping import clip_gradient
+from tests.support.plain import plain_settings
 from tests.support.tiny_models import FAMILIES, tiny_model
 
 
@@ -19,13 +20,13 @@ def rates(learner: LearnerSection, steps: int) -> list[float]:
 
 
 def test_warm_up_is_linear_and_ends_at_the_full_rate() -> None:
-    learner = LearnerSection(lr=1e-4, warmup_steps=4)
+    learner = plain_settings(LearnerSection, lr=1e-4, warmup_steps=4)
     assert rates(learner, 6) == pytest.approx([0.25e-4, 0.5e-4, 0.75e-4, 1e-4, 1e-4, 1e-4])
-    assert rates(LearnerSection(lr=1e-4), 2) == [1e-4, 1e-4]
+    assert rates(plain_settings(LearnerSection, lr=1e-4), 2) == [1e-4, 1e-4]
 
 
 def test_a_cosine_falls_from_the_full_rate_to_nothing_after_the_last_step() -> None:
-    learner = LearnerSection(lr=2e-4, warmup_steps=2, schedule="cosine")
+    learner = plain_settings(LearnerSection, lr=2e-4, warmup_steps=2, schedule="cosine")
     found = rates(learner, 10)
     assert found[:3] == pytest.approx([1e-4, 2e-4, 2e-4])
     assert found[6] == pytest.approx(1e-4)  # half way
@@ -35,14 +36,14 @@ def test_a_cosine_falls_from_the_full_rate_to_nothing_after_the_last_step() -> N
 
 
 def test_a_line_falls_as_that_of_transformers_after_a_share_of_the_run() -> None:
-    found = rates(LearnerSection(lr=1.0, warmup_steps=0.15, schedule="linear"), 10)
+    found = rates(plain_settings(LearnerSection, lr=1.0, warmup_steps=0.15, schedule="linear"), 10)
     assert found == pytest.approx([0.5, 1.0, *(k / 8 for k in range(8, 0, -1))])
 
 
 @pytest.mark.parametrize("family", FAMILIES)
 def test_norms_biases_and_embeddings_do_not_decay(family: str) -> None:
     model = tiny_model(family, seed=0)
-    optimizer = make_optimizer(model, LearnerSection(weight_decay=0.1))
+    optimizer = make_optimizer(model, plain_settings(LearnerSection, weight_decay=0.1))
     names = {id(parameter): name for name, parameter in model.named_parameters()}
     decaying, others = ({names[id(p)] for p in group["params"]} for group in optimizer.param_groups)
     assert [group["weight_decay"] for group in optimizer.param_groups] == [0.1, 0.0]
@@ -57,7 +58,7 @@ def test_norms_biases_and_embeddings_do_not_decay(family: str) -> None:
 def test_weight_decay_does_not_touch_what_does_not_decay() -> None:
     model = nn.ModuleList([nn.Embedding(3, 2), nn.Linear(2, 2), nn.LayerNorm(2)])
     before = {name: parameter.detach().clone() for name, parameter in model.named_parameters()}
-    optimizer = make_optimizer(model, LearnerSection(lr=0.1, weight_decay=0.5))
+    optimizer = make_optimizer(model, plain_settings(LearnerSection, lr=0.1, weight_decay=0.5))
     for parameter in model.parameters():
         parameter.grad = torch.zeros_like(parameter)
     optimizer.step()
@@ -72,7 +73,7 @@ def test_prepared_moments_are_those_that_torch_makes() -> None:
     for prepared in (True, False):
         torch.manual_seed(0)
         model = nn.Linear(3, 2, bias=False)
-        learner = LearnerSection(lr=0.1)
+        learner = plain_settings(LearnerSection, lr=0.1)
         optimizer = make_optimizer(model, learner)
         if not prepared:
             optimizer.state.clear()
@@ -103,7 +104,7 @@ def test_a_norm_that_is_no_number_clips_nothing(bad: float) -> None:
 @pytest.mark.parametrize("family", FAMILIES)
 def test_muon_has_the_matrices_of_the_layers_and_adamw_all_else(family: str) -> None:
     model = tiny_model(family, seed=0)
-    optimizers = make_optimizers(model, LearnerSection(optimizer="muon"))
+    optimizers = make_optimizers(model, plain_settings(LearnerSection, optimizer="muon"))
     names = {id(parameter): name for name, parameter in model.named_parameters()}
     kinds = {
         names[id(parameter)]: "muon" if "momentum_buffer" in s else "adamw" for parameter, s in optimizers.state.items()
@@ -119,7 +120,7 @@ def test_each_optimiser_steps_with_its_own_rate_times_the_schedule() -> None:
     torch.manual_seed(0)
     model = nn.ModuleDict({"embed": nn.Embedding(3, 4), "layer": nn.Linear(4, 4)})
     before = {name: p.detach().clone() for name, p in model.named_parameters()}
-    optimizers = make_optimizers(model, LearnerSection(optimizer="muon", lr=1e-3, muon_lr=1e-2))
+    optimizers = make_optimizers(model, plain_settings(LearnerSection, optimizer="muon", lr=1e-3, muon_lr=1e-2))
     for parameter in model.parameters():
         parameter.grad = torch.randn_like(parameter)
     optimizers.step(0.5)

@@ -28,6 +28,7 @@ from tests.support.effort import few
 from tests.support.emulated_cuda import emulated_cuda
 from tests.support.families import save_family
 from tests.support.measured_variance import exact_pairs, measured_pairs
+from tests.support.plain import plain_settings
 from tests.support.scripted_feed import ScriptedFeed
 from tests.support.training import (
     bits,
@@ -50,7 +51,7 @@ def scale_too_high():
 
 
 def trainer_of(model, dtype="float16", ranks=None, **keys):
-    return Trainer(make_config(LearnerSection(**{"lr": 1e-4} | keys), dtype=dtype), model, ranks)
+    return Trainer(make_config(plain_settings(LearnerSection, **{"lr": 1e-4} | keys), dtype=dtype), model, ranks)
 
 
 @pytest.fixture(scope="module")
@@ -136,7 +137,7 @@ def test_activations_that_overflow_are_named_as_the_cause_and_not_computed_again
     assert sum(passes) == 1
 
     def publish(dtype):
-        config = make_config(LearnerSection(), dtype=dtype)
+        config = make_config(plain_settings(LearnerSection), dtype=dtype)
         Publisher(config, tmp_path, model, ScriptedFeed().shared(), Ranks()).publish(0, 0, copy=False)
 
     with pytest.raises(ModelError, match=r'not finite in version 0; the model may overflow in model\.dtype = "float16'):

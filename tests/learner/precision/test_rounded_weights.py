@@ -15,6 +15,7 @@ from gvm_stream.learner.trainer import Trainer
 from gvm_stream.models.stochastic_rounding import DROPPED_BITS, rounded
 from tests.support.devices import DEVICES
 from tests.support.interpreter import interpret_triton
+from tests.support.plain import plain_settings
 from tests.support.training import first_gradient, good_and_bad, make_config, make_model, train
 
 
@@ -42,7 +43,7 @@ def test_the_gradient_is_that_of_the_published_weights():
         model = make_model()
         groups = good_and_bad(model)
         model.load_state_dict(values(model), strict=False)
-        train(trainer := Trainer(make_config(LearnerSection(lr=1e-6), dtype="bfloat16"), model), groups)
+        train(trainer := Trainer(make_config(plain_settings(LearnerSection, lr=1e-6), dtype="bfloat16"), model), groups)
         return first_gradient(trainer)
 
     of_masters = gradient(lambda model: {name: one.clone() for name, one in weights_of(model).items()})
@@ -81,7 +82,9 @@ def test_modules_have_the_copy_only_during_passes_also_after_an_error():
 def test_weights_are_rounded_once_for_each_optimiser_step_and_published_as_they_are(monkeypatch):
     model, calls = make_model(), []
     monkeypatch.setattr(rounded_weights, "rounded", lambda *given: calls.append(0) or rounded(*given))
-    trainer = Trainer(make_config(LearnerSection(lr=1e-3, mini_batches=2, average=0.5), dtype="bfloat16"), model)
+    trainer = Trainer(
+        make_config(plain_settings(LearnerSection, lr=1e-3, mini_batches=2, average=0.5), dtype="bfloat16"), model
+    )
     for _ in range(2):
         train(trainer, good_and_bad(model, 0), good_and_bad(model, 1))
         torch.testing.assert_close(trainer.rounded_weights(), weights_of(model, "bfloat16"), atol=0, rtol=0)
@@ -93,6 +96,6 @@ def test_weights_are_rounded_once_for_each_optimiser_step_and_published_as_they_
 
 def test_a_reference_with_the_same_float32_weights_has_no_divergence(tmp_path):
     (model := make_model()).save_pretrained(tmp_path)
-    config = make_config(LearnerSection(kl_coefficient=0.1), dtype="bfloat16")
+    config = make_config(plain_settings(LearnerSection, kl_coefficient=0.1), dtype="bfloat16")
     config = replace(config, model=replace(config.model, path=str(tmp_path)))
     assert train(Trainer(config, model), good_and_bad(model)).stats.kl == 0

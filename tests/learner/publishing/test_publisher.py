@@ -21,10 +21,11 @@ from gvm_stream.stream.weights.publish import publish
 from tests.support import training as small
 from tests.support.matrix.rows import Row
 from tests.support.matrix.short_run import short_config, train
+from tests.support.plain import plain_settings
 from tests.support.scripted_feed import ScriptedFeed
 from tests.support.tiny_models import VOCABULARY, tiny_model
 
-CONFIG = Config(model=ModelSection(path="-"), data=DataSection(train="-"))
+CONFIG = plain_settings(Config, model=ModelSection(path="-"), data=DataSection(train="-"))
 
 
 def make_publisher(model: PreTrainedModel, folder: Path, feed: ScriptedFeed) -> Publisher:

@@ -13,6 +13,7 @@ from gvm_stream.config import LearnerSection
 from gvm_stream.learner.step.micro_batches import PassPlanner
 from gvm_stream.learner.trainer import Trainer
 from tests.support.pass_counts import count
+from tests.support.plain import plain_settings
 from tests.support.samples import sample
 from tests.support.training import good_and_bad, make_config, make_model, train
 
@@ -85,5 +86,5 @@ def waits(learner: LearnerSection, groups: int) -> int:
     ids=str,
 )
 def test_more_passes_make_no_more_waits_for_the_device(settings):
-    learner = LearnerSection(micro_batch_tokens=6, measure_every=0, **settings)
+    learner = plain_settings(LearnerSection, micro_batch_tokens=6, measure_every=0, **settings)
     assert waits(learner, groups=4) == waits(learner, groups=1) > 0

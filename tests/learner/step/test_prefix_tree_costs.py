@@ -18,6 +18,7 @@ from gvm_stream.methods import LearnerMethod, load_methods
 from gvm_stream.models.prefix_tree import PrefixTree
 from gvm_stream.sample import SampleGroup
 from tests.support.families import save_family
+from tests.support.plain import plain_settings
 from tests.support.samples import sample
 from tests.support.training import make_config, make_model
 from tests.support.trees import FREE_ATTENTION
@@ -111,7 +112,7 @@ class Knowing(Looking):
 
 def test_a_method_that_may_look_into_the_model_keeps_rows_unless_it_says_otherwise():
     def reason(name):
-        config = make_config(LearnerSection())
+        config = make_config(plain_settings(LearnerSection))
         config = replace(config, run=replace(config.run, methods=(f"{__name__}:{name}",)))
         return why_rows([make_model()], load_methods(config, "all"))
 
@@ -128,6 +129,6 @@ def test_a_method_that_may_look_into_the_model_keeps_rows_unless_it_says_otherwi
     ],
 )
 def test_doctor_says_what_keeps_rows(family, attention, said, tmp_path):
-    config = make_config(LearnerSection(attention=attention))
+    config = make_config(plain_settings(LearnerSection, attention=attention))
     config = replace(config, model=replace(config.model, path=str(save_family(family, tmp_path))))
     assert said in checks(config)["prefix tree"]().found

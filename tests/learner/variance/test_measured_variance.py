@@ -13,12 +13,13 @@ from gvm_stream.learner.distributed.ranks import Ranks
 from gvm_stream.learner.trainer import Trainer
 from gvm_stream.learner.variance.measured_variance import TimeBudget
 from tests.support.measured_variance import exact_pairs, measured_pairs, without_time_limit
+from tests.support.plain import plain_settings
 from tests.support.training import PROMPT, bits, good_and_bad, group, make_config, make_model, rollout, train
 
 
 def trainer_of(model, target=0.5, **learner):
-    allocation = AllocationSection(variance_target=target, rollouts_per_prompt=3)
-    return Trainer(replace(make_config(LearnerSection(**learner)), allocation=allocation), model)
+    allocation = plain_settings(AllocationSection, variance_target=target, rollouts_per_prompt=3)
+    return Trainer(replace(make_config(plain_settings(LearnerSection, **learner)), allocation=allocation), model)
 
 
 @without_time_limit()

@@ -22,6 +22,7 @@ from gvm_stream.producers.quantized_base import quantized_base
 from gvm_stream.stream.weights.adapter_file import write_adapter_folder
 from tests.support.adapters import RANK, Adapted
 from tests.support.families import FAMILIES, VISION_FAMILIES, save_family
+from tests.support.plain import plain_settings
 from tests.support.tiny_models import random_prompts, requests_for, run
 
 VLLM, LONG = pytest.mark.vllm, pytest.mark.long
@@ -36,21 +37,25 @@ def endless(monkeypatch):
 @contextmanager
 def configured(kind, base, dtype="float32", quantization="", kv_policy="recompute"):
     options = {"kv_cache_memory_bytes": 1 << 26} if kind == "vllm" else {}
-    producer = ProducerSection(engine=kind, engine_options=options, weights="adapter", slots=4, kv_policy=kv_policy)
+    producer = plain_settings(
+        ProducerSection, engine=kind, engine_options=options, weights="adapter", slots=4, kv_policy=kv_policy
+    )
     sections = {
         "model": ModelSection(path=str(base), dtype=dtype, quantization=quantization),
         "data": DataSection(train="unused", max_prompt_tokens=80),
         "sampling": SamplingSection(max_tokens=400),
-        "learner": LearnerSection(lora_rank=RANK),
+        "learner": plain_settings(LearnerSection, lora_rank=RANK),
     }
     if kind != "vllm-server":
-        yield Config(producer=producer, **sections)
+        yield plain_settings(Config, producer=producer, **sections)
         return
     from tests.support.vllm_server_process import FLAGS, vllm_serve
 
     flags = [*FLAGS, "--enable-lora", f"--dtype={dtype}", *["--quantization=bitsandbytes"] * bool(quantization)]
     with vllm_serve(base, base / "log", flags=flags, variables={"VLLM_ALLOW_RUNTIME_LORA_UPDATING": "1"}) as served:
-        yield Config(producer=replace(producer, servers=(served.url,), weights_cache=str(base.parent)), **sections)
+        yield plain_settings(
+            Config, producer=replace(producer, servers=(served.url,), weights_cache=str(base.parent)), **sections
+        )
 
 
 def started(config):
@@ -118,7 +123,7 @@ def test_updates_reach_running_and_later_requests_and_unfit_ones_change_nothing(
         if kind == "vllm-server":
             assert len(list(tmp_path.glob("gvm-stream-adapter-*"))) == 1
             with pytest.raises(ModelError, match="--max-lora-rank 64"):
-                started(replace(config, learner=LearnerSection(lora_rank=40)))
+                started(replace(config, learner=plain_settings(LearnerSection, lora_rank=40)))
             with pytest.raises(ModelError, match="--max-logprobs 69"):
                 started(replace(config, sampling=SamplingSection(max_tokens=9, top_k=50)))
 

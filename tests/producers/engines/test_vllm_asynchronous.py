@@ -22,6 +22,7 @@ from gvm_stream.stream.weights.causal_lm import expected_shapes
 from tests.support.adapters import RANK, Adapted
 from tests.support.asynchronous_vllm import scheduling_as_on_a_gpu
 from tests.support.families import save_family
+from tests.support.plain import plain_settings
 from tests.support.tiny_models import (
     VOCABULARY,
     cache_argument,
@@ -133,12 +134,15 @@ def test_the_step_in_flight_has_the_old_adapter(tmp_path: Path, kv_policy: str, 
     base = save_family("Llama", tmp_path / "base")
     versions = [Adapted(base, tmp_path / f"v{seed}", seed) for seed in range(3)]
     options = {"kv_cache_memory_bytes": 1 << 26}
-    config = Config(
+    config = plain_settings(
+        Config,
         model=ModelSection(path=str(base), dtype="float32"),
         data=DataSection(train="unused", max_prompt_tokens=20),
         sampling=SamplingSection(max_tokens=12),
-        learner=LearnerSection(lora_rank=RANK),
-        producer=ProducerSection(engine="vllm", engine_options=options, weights="adapter", kv_policy=kv_policy),
+        learner=plain_settings(LearnerSection, lora_rank=RANK),
+        producer=plain_settings(
+            ProducerSection, engine="vllm", engine_options=options, weights="adapter", kv_policy=kv_policy
+        ),
     )
     with scheduling_as_on_a_gpu():
         engine = main.prepare_engine(config, "test")[0]()

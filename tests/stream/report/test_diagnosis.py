@@ -11,6 +11,7 @@ from gvm_stream.config import EvalSection
 from gvm_stream.stream.protocol.messages import StepDone
 from gvm_stream.stream.report import diagnosis as kinds
 from gvm_stream.stream.report.diagnosis import DIVERGED, MIN_RESPONSES, REWARD_FAILED, SEVERAL, in_words
+from tests.support.plain import plain_settings
 from tests.support.report_samples import report, step_row
 from tests.support.scripted_peers import config, done, ready
 from tests.support.status_samples import STATS
@@ -194,7 +195,7 @@ def test_a_collapse_of_the_held_out_accuracy_is_a_divergence_if_the_policy_has_m
 
 
 def test_the_log_and_the_status_of_a_run_name_a_fault_of_the_first_evaluation(caplog):
-    one_easy_prompt = EvalSection(prompts=1, samples=MIN_RESPONSES)
+    one_easy_prompt = plain_settings(EvalSection, prompts=1, samples=MIN_RESPONSES)
     stage, _, _ = ready(msgspec.structs.replace(config(steps=5), eval=one_easy_prompt), p=4)
     stage.play()
     assert any("likely wrong: every response is accepted" in record.message for record in caplog.records)

@@ -24,6 +24,7 @@ from gvm_stream.stream.weights.causal_lm import copy_weights, load_causal_lm
 from gvm_stream.stream.weights.publish import publish
 from tests.support.families import save_family
 from tests.support.packing import pack
+from tests.support.plain import plain_settings
 from tests.support.samples import sample
 from tests.support.tiny_models import FAMILIES, VOCABULARY, save_tiny_model, tiny_model
 
@@ -100,7 +101,7 @@ def test_a_model_that_rounds_much_gets_the_tolerance_that_it_needs_and_no_more(t
     model = load_model(str(save_family("Llama", tmp_path, initializer_range=0.6)), "float32", "cpu")
     weights, exact = weights_of(model, "bfloat16"), weights_of(model)
     canary = canary_of(model, weights, rounding_of(model, weights))
-    config = Config(model=ModelSection(path="-", dtype="bfloat16"), data=DataSection(train="-"))
+    config = plain_settings(Config, model=ModelSection(path="-", dtype="bfloat16"), data=DataSection(train="-"))
     name = "model.layers.1.mlp.up_proj.weight"
     right, wrong = (
         (logprobs_of(canary_of(model, one)) - logprobs_of(canary)).abs().mean()
@@ -114,7 +115,7 @@ def test_large_logits_get_the_tolerance_that_float32_needs_and_no_more(tmp_path:
     exact, name = {name: one.clone() for name, one in weights_of(model).items()}, "model.layers.1.mlp.up_proj.weight"
     model.lm_head.weight.data += 3000  # changes no probability
     canary = canary_of(model, None, rounding_of(model, None))
-    config = Config(model=ModelSection(path="-"), data=DataSection(train="-"))
+    config = plain_settings(Config, model=ModelSection(path="-"), data=DataSection(train="-"))
     right, wrong = (
         (logprobs_of(canary_of(model, one)) - logprobs_of(canary)).abs().mean()
         for one in (exact, exact | {name: exact[name].flip(0)})

@@ -24,6 +24,7 @@ from gvm_stream.stream.weights.publish import publish, reserve
 from gvm_stream.stream.weights.shared_folder import shared_path
 from tests.support import ROOT
 from tests.support.described_cards import CARDS, QWEN
+from tests.support.plain import plain_settings
 
 
 @pytest.fixture
@@ -102,7 +103,7 @@ def test_a_folder_that_cannot_be_made_is_refused_before_the_start(tmp_path):
 
 
 def test_only_the_best_model_is_copied_to_the_run_directory(memory, tmp_path):
-    with closing(BestModel(tmp_path, EvalSection(every_steps=1), 9, id, published=memory)) as best:
+    with closing(BestModel(tmp_path, plain_settings(EvalSection, every_steps=1), 9, id, published=memory)) as best:
         for step in range(1, 5):
             best.announcement(step, filled(memory, step))
             best.evaluated(Evaluated(newest=step, best=min(step, 2)))
@@ -143,11 +144,13 @@ def test_the_forecast_of_an_update_goes_by_the_size_of_shared_memory_and_the_log
 
 def test_weights_that_may_be_the_best_move_to_the_run_directory_and_stay_there_after_a_restart(memory, tmp_path):
     with closing(folder.WeightsFolder(config(tmp_path), resume=False)) as own:
-        BestModel(tmp_path, EvalSection(every_steps=1), 9, id, published=own.path).announcement(1, filled(own.path, 1))
+        BestModel(tmp_path, plain_settings(EvalSection, every_steps=1), 9, id, published=own.path).announcement(
+            1, filled(own.path, 1)
+        )
         own.move_to_run_directory()
         assert not os.listdir(memory)
     with closing(folder.WeightsFolder(config(tmp_path), resume=True)) as own:
-        best = BestModel(tmp_path, EvalSection(every_steps=1), 9, id, published=own.path)
+        best = BestModel(tmp_path, plain_settings(EvalSection, every_steps=1), 9, id, published=own.path)
         assert [one.version for one in best.announcement(2, filled(own.path, 2)).pinned] == [1, 2]
         best.evaluated(Evaluated(newest=1, best=1))
     assert (tmp_path / "checkpoints/best/model.safetensors").read_bytes() == save({"w": torch.full((5000,), 1.0)})

@@ -11,6 +11,7 @@ from gvm_stream.models.stochastic_rounding import rounded
 from gvm_stream.stream.weights import tensor_file
 from gvm_stream.stream.weights.causal_lm import checkpoint_names
 from tests.support.families import FAMILIES, save_family
+from tests.support.plain import plain_settings
 
 
 @pytest.mark.parametrize("family", FAMILIES)
@@ -29,7 +30,7 @@ def test_a_file_written_in_pieces_is_that_of_safetensors(family, tmp_path, monke
 def test_an_adapter_merged_in_blocks_has_the_bits_of_pefts_product(tmp_path, monkeypatch):
     monkeypatch.setattr(adapters, "MERGE_BLOCK", 7)
     model = load_model(str(save_family("Llama", tmp_path)), "bfloat16", "cpu")
-    add_adapter(model, LearnerSection(lora_rank=3), None)
+    add_adapter(model, plain_settings(LearnerSection, lora_rank=3), None)
     layer = model.model.layers[0].mlp.up_proj
     torch.nn.init.normal_(layer.lora_B["default"].weight, generator=torch.Generator().manual_seed(0))
     found = dict(adapters.iter_weights(model, torch.bfloat16, reproducible=True))["model.layers.0.mlp.up_proj.weight"]

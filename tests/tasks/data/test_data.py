@@ -45,6 +45,7 @@ from tests.support.characters import (
     characters,
     ids,
 )
+from tests.support.plain import plain_settings
 
 TRIMMING = TEMPLATE.replace("{{ m.content }}", "{{ m.content | trim }}")
 
@@ -728,7 +729,7 @@ def test_the_process_writes_the_prompts_and_leaves_nothing_in_caches(tmp_path: P
     tokenizer: PreTrainedTokenizerBase = character_tokenizer()
     tokenizer.save_pretrained(tmp_path / "model")
     train = write_jsonl(tmp_path / "train.jsonl", [{"prompt": f"{n}+1", "answer": n + 1} for n in range(256)])
-    config = Config(model=ModelSection(path=str(tmp_path / "model")), data=DataSection(train=train))
+    config = plain_settings(Config, model=ModelSection(path=str(tmp_path / "model")), data=DataSection(train=train))
     command = [sys.executable, "-m", "gvm_stream.tasks.data.prepare", *arguments(config, tmp_path)]
     environment = {**os.environ, "HF_HOME": str(tmp_path / "cache"), "TMPDIR": str(tmp_path)}
     done = subprocess.run(command, capture_output=True, text=True, check=False, env=environment)
@@ -761,7 +762,8 @@ def test_what_no_restart_of_a_producer_fixes_ends_the_preparation(
     character_tokenizer().save_pretrained(model)
     settings = {"model_type": "mistral", "vocab_size": 134, "sliding_window": None, **architecture}
     (model / "config.json").write_text(json.dumps(settings))
-    config = Config(
+    config = plain_settings(
+        Config,
         model=ModelSection(path=str(model)),
         data=DataSection(
             train=write_jsonl(tmp_path / "rows.jsonl", [{"prompt": "a", "answer": "1"}]),
@@ -789,7 +791,7 @@ def test_an_error_is_one_sentence_on_stderr_and_the_exit_status(
     for variable in ("DATASETS_VERBOSITY", "TRANSFORMERS_VERBOSITY"):
         monkeypatch.setenv(variable, "critical")
     model, missing = tmp_path / "model", str(tmp_path / "nothing.jsonl")
-    config = Config(model=ModelSection(path=str(model)), data=DataSection(train=missing))
+    config = plain_settings(Config, model=ModelSection(path=str(model)), data=DataSection(train=missing))
     model.mkdir()
     assert main(arguments(config, tmp_path)) == ModelError.exit_status
     no_model = capsys.readouterr().err

@@ -16,6 +16,9 @@ from gvm_stream.broker.completions.rollout_log import FOLDER, LoggedRound, read_
 from gvm_stream.broker.completions.text import ShownRollout, decoded, lines, shortened
 from gvm_stream.broker.history.suspects import CAUSES
 from gvm_stream.config import UNLIMITED_STEPS, Config
+from gvm_stream.config.dotted_keys import defaults, nested
+from gvm_stream.config.migrate import completed
+from gvm_stream.config.resolve import OF_HOST
 from gvm_stream.errors import GvmStreamError
 from gvm_stream.runner.display.allocation import summary_rows
 from gvm_stream.runner.display.report import charts, curves
@@ -54,7 +57,7 @@ def render(report: RunReport, name: str, run: Path | None = None) -> str:
     """Return the page of the run `name` in the directory `run`, or in the one that it was made in. Raise DataError if
     the report is damaged or from another version of gvm-stream."""
     with refusing_damage(name, jinja2.UndefinedError):
-        config = msgspec.convert(report["config"], Config)
+        config = msgspec.convert(completed(report["config"]), Config)
         return fill(
             "report/page.html",
             name=name,
@@ -214,15 +217,10 @@ class Setting(msgspec.Struct, frozen=True):
 
 def _settings(config: dict[str, Any]) -> list[Setting]:
     """Return every key of the configuration, with the changed ones first."""
-    required = {"model": {"path": config["model"]["path"]}, "data": {"train": config["data"]["train"] or "-"}}
-    defaults = _flat(msgspec.to_builtins(msgspec.convert(required, Config)))
-    given = ("model.path", "data.train")
-    rows = [
-        Setting(
-            key, value, "" if key in given else defaults.get(key, ""), key in given or value != defaults.get(key, "")
-        )
-        for key, value in _flat(config).items()
-    ]
+    usual, rows = _flat(nested(defaults())), []
+    for key, value in _flat(config).items():
+        default = usual.get(key, "")
+        rows.append(Setting(key, value, default, changed=value != default and key not in OF_HOST))
     return sorted(rows, key=lambda row: not row.changed)
 
 
