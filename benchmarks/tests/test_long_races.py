@@ -28,7 +28,7 @@ def runs(tokens, *accuracies):
     return {seed: {"tokens": tokens, "greedy": accuracy} for seed, accuracy in enumerate(accuracies)}
 
 
-@pytest.mark.parametrize(("target", "shown"), [(0.4, "12.0"), (0.55, "4.0"), (0.7, "< 3.0")])
+@pytest.mark.parametrize(("target", "shown"), [(0.4, "12.0"), (0.55, "4.0"), (0.7, "not reached")])
 def test_a_saving_is_interpolated_between_budgets_and_never_beyond_them(target, shown):
     assert ratio(saving(0.3, [runs(100, 0.5), runs(200, 0.6)], runs(600, target), "tokens")) == shown
 
@@ -43,8 +43,8 @@ def test_the_interval_of_a_saving_covers_the_true_one(monkeypatch):
     assert 90 <= covered < 100
 
 
-def test_a_saving_has_no_upper_bound_if_the_baseline_may_not_have_learned():
-    assert ratio(saving(0.3, [runs(100, 0.5, 0.5)], runs(200, 0.3, 0.5), "tokens")) == "4.0 (< 2.0 to ∞)"
+def test_a_saving_is_uncertain_if_the_baseline_may_not_have_learned():
+    assert ratio(saving(0.3, [runs(100, 0.5, 0.5)], runs(200, 0.3, 0.5), "tokens")) == "4.0, uncertain"
 
 
 def test_the_manual_has_the_recorded_runs_with_the_real_model():
@@ -61,10 +61,10 @@ def test_trl_races_with_the_best_of_its_rates_which_is_neither_the_lowest_nor_th
 
 def test_the_readme_has_the_times_and_accuracies_of_those_runs():
     readme = (ROOT / "README.md").read_text()
-    for _, tokens, arm in savings.ARMS.values():
+    for _, tokens, arm in (savings.ARMS[name] for name in (savings.TRL, savings.DEFAULT)):
         runs = read(RACES)[savings.TASK, "proof", tokens, arm]
         minutes, percent = mean(runs, "seconds") / 60, 100 * mean(runs, "greedy")
-        assert f"| {tokens:,} | {len(runs)} | {minutes:.0f} minutes | {percent:.0f} %" in readme
+        assert f"| {minutes:.0f} minutes | {percent:.0f} % | {len(runs)} |" in readme
 
 
 def test_the_manual_has_the_recorded_runs_without_each_part_of_the_rule():

@@ -62,13 +62,11 @@ def _in_words(found: MeanInterval, sign: str = "") -> str:
 
 
 class Saving(NamedTuple):
-    """The baseline's cost over the arm's, for the same accuracy. None stands for less than `limit`."""
+    """The baseline's cost over the arm's, for the same accuracy. None if the largest budget is too small."""
 
     times: float | None
     low: float | None
     high: float | None
-    limit: float
-    """The ratio at the arm's largest budget."""
 
 
 def saving(start: float, budgets: Sequence[Runs], baseline: Runs, cost: str) -> Saving:
@@ -88,5 +86,5 @@ def saving(start: float, budgets: Sequence[Runs], baseline: Runs, cost: str) -> 
     middle, half = np.array([[*mean_interval(at).values()] for at in np.transpose(leads).tolist()], float).T
     stays_ahead = np.logical_and.accumulate((middle >= half)[::-1])[::-1]
     ratios = (spent / grid[where][0] if where.any() else None for where in (middle >= 0, stays_ahead, middle >= -half))
-    found = Saving(*ratios, spent / costs[-1])
+    found = Saving(*ratios)
     return found._replace(high=math.inf) if middle[0] >= -half[0] else found

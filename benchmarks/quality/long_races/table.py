@@ -6,6 +6,7 @@ python -m benchmarks.quality.long_races.table RESULTS
 from __future__ import annotations
 
 import argparse
+import math
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
@@ -36,8 +37,14 @@ def ends(runs: Runs) -> list[str]:
 
 
 def ratio(found: Saving) -> str:
-    times, low, high = (f"{one:.1f}".replace("inf", "∞") if one else f"< {found.limit:.1f}" for one in found[:3])
-    return f"{times} ({low} to {high})" if found.high else times
+    """Return a saving with its interval. It is uncertain if an end of that lies beyond the measured budgets."""
+    if not found.times:
+        return "not reached"
+    if not found.high:  # a single seed
+        return f"{found.times:.1f}"
+    if not found.low or found.high == math.inf:
+        return f"{found.times:.1f}, uncertain"
+    return f"{found.times:.1f} ({found.low:.1f} to {found.high:.1f})"
 
 
 def main() -> None:
