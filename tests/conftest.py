@@ -7,7 +7,6 @@ import atexit
 import gc
 import json
 import os
-import platform
 import sys
 from collections import Counter
 from collections.abc import Iterator
@@ -25,9 +24,6 @@ from gvm_stream.dependencies.unmatched import hide_unmatched
 
 # Tests run side by side, on tiny models: more threads would only spin while they wait for each other.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
-if platform.machine() == "x86_64":
-    # Old journals lack their plans, and rounding breaks ties in these. So NumPy must round as it did for tests/stored.
-    os.environ.setdefault("OPENBLAS_CORETYPE", "Haswell")
 os.environ.setdefault("VLLM_API_KEY", "a secret")  # servers take their key from here, and so do producers
 os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"  # TRL reports every trainer
 gc.set_threshold(RARELY)

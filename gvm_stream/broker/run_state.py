@@ -598,6 +598,4 @@ class RunState:
 
 
 def _other_configuration(sign: str) -> StreamError:
-    return StreamError(
-        f"the journal does not fit the configuration: {sign}; resume the run once with the configuration it had"
-    )
+    return StreamError(f"the journal does not fit the configuration: {sign}")

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from gvm_stream.allocator.selection.states import STATES
 from gvm_stream.broker.history.suspects import suspects
 from gvm_stream.broker.resume.allowed_changes import SPOOL, read_config
-from gvm_stream.broker.resume.recovery import initial_state, recover
+from gvm_stream.broker.resume.recovery import initial_state, restore
 from gvm_stream.broker.run_state import RunState
 from gvm_stream.broker.storage.sqlite_spool import read_copy
 from gvm_stream.errors import DataError
@@ -57,7 +57,7 @@ def read_state(run: Path) -> tuple[RunState, PromptSet]:
         raise DataError(f"{run} has no {SPOOL}: the run has not begun, or keeps no state (stream.spool = false)")
     prompts, saved = load_prompt_set(run / "prompts.msgpack"), read_copy(run / SPOOL)
     state = initial_state(config, prompts)
-    recover(state, saved.snapshot, saved.journal)
+    restore(state, saved, prompts)
     return state, prompts
 
 

@@ -95,8 +95,10 @@ def killed(name, config=None):
         stage.deliver()
     saved = stage.disk.load()
     stored = {"config": msgspec.json.encode(config), "labelled": labelled}
-    state = (stage.broker.dispatcher if hasattr(stage.broker, "dispatcher") else stage.broker.rollout_id).state
-    return stored | {"snapshot": saved.snapshot, "journal": saved.journal, **counts(state)}
+    state = (stage.broker.dispatcher if hasattr(stage.broker, "dispatcher") else stage.broker.work).state
+    found = counts(state)
+    batches = [stage.disk.batch(step) for step in range(found["counts"]["batches"])]
+    return stored | {"snapshot": saved.snapshot, "journal": saved.journal, "batches": batches, **found}
 
 
 def counts(state):

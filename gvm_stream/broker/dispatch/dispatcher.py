@@ -29,7 +29,7 @@ from gvm_stream.broker.history.missing_verdicts import MissingVerdicts
 from gvm_stream.broker.history.record import NEW_REWARD
 from gvm_stream.broker.metric_counts import Tally, count_stale, show_evaluation
 from gvm_stream.broker.peers.leases import Lease, Peer
-from gvm_stream.broker.resume.recovery import initial_state, recover
+from gvm_stream.broker.resume.recovery import initial_state, restore
 from gvm_stream.broker.run_state import Effects
 from gvm_stream.broker.stopping.run_length import estimate_length, spent_with
 from gvm_stream.broker.stopping.skipped_batches import LEARNED, skipped_problem
@@ -115,7 +115,7 @@ class Dispatcher:
         self._has_revision = True
         state = self.state if before == self._config else initial_state(before, prompts)
         began = time.thread_time()
-        if recover(state, saved.snapshot, saved.journal) < REVISION:
+        if restore(state, saved, prompts) < REVISION:
             self._snapshots.request()  # no journal mixes old entries with today's
         elif saved.journal:
             self._snapshots.replay_s = time.thread_time() - began

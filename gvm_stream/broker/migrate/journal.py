@@ -1,7 +1,8 @@
 """Replays the snapshots and journals of revisions 0 to 7, and leaves a state of today's revision.
 
 These journals lack the decisions of the allocation rule: up to revision 5 all of them, later all but the first plans.
-So they lead to the stored state only under the rules that they were written with.
+So they lead to the stored state only under the rules that they were written with, and `replay_check.py` finds out
+whether they do on this processor.
 
 Commits up to 14a68be wrote revision 0, 079d087b wrote 1, 2370dab9 and 0c76aed3 wrote 4, 0a835b18 wrote 5, and 2411fc60
 wrote 6. What their rules share with today's is not copied here; `tests/broker/migrate/` fails if a change touches it.
@@ -108,6 +109,16 @@ class OldRunState(RunState):
         self.allocator.estimates.rewards.paused = False
         self.allocator.planner.decider = self.allocator.planner
 
+    @property
+    def planned_steps(self) -> list[int]:
+        """The batches that the replay has planned. The caller may take them out."""
+        return self._decisions.planned_steps
+
+    @property
+    def rounding_decides(self) -> bool:
+        """Whether a plan that the journal lacks has come from learned estimates, in which rounding breaks ties."""
+        return self._decisions.planned_anew and self.allocator.settings.learns
+
     def load_state_dict(self, state: dict[str, Any]) -> None:
         super().load_state_dict(_LATER_KEYS | {"newest_version": max(state.get("steps", ()), default=-1)} | state)
         self._revision, self._trends = state.get("revision", 0), state.get("trends", False)
@@ -183,6 +194,9 @@ class OldDecider:
     def __init__(self, planner: GroupPlanner) -> None:
         self._planner = planner
         self.plans: Iterator[bytes] | None = None
+        self.planned_steps: list[int] = []
+        self.planned_anew = False
+        """True once a plan was not among the recorded ones."""
         self.by_coefficients = False
         """True if a group has signal as soon as one of its coefficients is not 0."""
 
@@ -193,6 +207,8 @@ class OldDecider:
         self, prompts: Prompts, step: int, version: int, busy: Callable[[int], bool], exclude: frozenset[int]
     ) -> list[PlannedGroup]:
         planned = self._planner.plan_batch(prompts, step, version, busy, exclude)
+        self.planned_steps.append(step)
+        self.planned_anew |= self.plans is None
         if self.plans is None or (plan := next(self.plans, None)) == msgspec.msgpack.encode(planned):
             return planned
         rows = msgspec.msgpack.decode(plan, type=list[StoredPlan]) if plan else []

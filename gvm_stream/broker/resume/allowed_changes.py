@@ -27,7 +27,7 @@ from gvm_stream.config import BUDGETS, Config
 from gvm_stream.config.credentials import referenced, shown
 from gvm_stream.config.migrate import migrated
 from gvm_stream.config.wording import COMMAND_LINE, Wording
-from gvm_stream.errors import ConfigError, DataError, StreamError
+from gvm_stream.errors import ConfigError, DataError, GvmStreamError, StreamError
 from gvm_stream.models.vision.image_ids import image_ids
 from gvm_stream.tasks.data.prompt_store import load_prompt_set
 from gvm_stream.tasks.environments.tools.functions import tool_schemas
@@ -100,7 +100,7 @@ def fixed_changes(before: Config, now: Config) -> dict[str, str]:
 def nothing_left(config: Config, folder: Path) -> str:
     """Return a sentence that says so if the run in `folder` has done all that `config` asks for, else an empty
     string."""
-    committed, steps = (batches_in(folder / SPOOL) or (0, 0))[0], config.run.steps
+    committed, steps = committed_batches(folder), config.run.steps
     before, report = read_config(folder / "config.json"), _finished(folder, committed)
     budgeted = any(getattr(config.run, key) for key in BUDGETS)
     if budgeted and report and (reason := Spent.of_report(report).reached(config.run)):
@@ -131,7 +131,7 @@ def done_notice(config: Config, folder: Path) -> str:
     before = read_config(folder / "config.json") or config
     if not changed and reward_settings(before) == reward_settings(config):
         return "\n".join([done, *(f"warning: {warning}" for warning in warnings)])
-    committed = (batches_in(folder / SPOOL) or (0, 0))[0]
+    committed = committed_batches(folder)
     report = _finished(folder, committed)
     if report and committed < config.run.steps and not Spent.of_report(report)._replace(accuracy=0).reached(config.run):
         return ""  # the scores of the old reward have ended it
@@ -170,7 +170,7 @@ def _notices(comparison: RunChanges, folder: Path, committed: int) -> list[str]:
 
 def unfinished_notice(folder: Path, way: str) -> str:
     """Return a notice for a new run if the run in `folder` has trained and not finished, or else an empty string."""
-    committed = (batches_in(folder / SPOOL) or (0, 0))[0]
+    committed = committed_batches(folder)
     if not committed or _finished(folder, committed):
         return ""
     unfinished = f"{folder} has an unfinished one, at batch {committed}"
@@ -279,15 +279,38 @@ def _require_images(prepared: Path) -> None:
         )
 
 
-def recovery_advice(config: Config, folder: Path, wording: Wording = COMMAND_LINE) -> str:
-    """Return how to continue after a run has failed: by resuming it, or with a new run if its state is damaged."""
+def committed_batches(folder: Path) -> int:
+    return (batches_in(folder / SPOOL) or (0, 0))[0]
+
+
+def recovery_advice(
+    config: Config, folder: Path, wording: Wording = COMMAND_LINE, resumed_after: int | None = None
+) -> str:
+    """Return how to continue after a run has failed. A resume is advised only if a trial of it works, and if the
+    failure was not itself that of a resume, `resumed_after` so many batches, which got no further."""
+    new_run = _new_run(config, folder, checkpoint_folders(folder / "checkpoints"))
     try:
-        if (folder / SPOOL).exists():
-            with closing(SqliteSpool(folder / SPOOL)) as spool:
-                spool.load()
-    except StreamError:
-        return _new_run(config, folder, checkpoint_folders(folder / "checkpoints"))
+        check_resume(config, folder, with_learner=True)
+        _try_state(folder)
+    except GvmStreamError:
+        return new_run
+    if resumed_after is not None and committed_batches(folder) <= resumed_after:
+        return f"this resume got no further, so remove that cause before you repeat it, or {new_run}"
     return f"continue with: {wording.resume(folder)}"
+
+
+def _try_state(folder: Path) -> None:
+    """Read the spool and replay it. Raise StreamError if a resume would fail at that."""
+    if not (folder / SPOOL).exists():
+        return
+    from gvm_stream.broker.resume.recovery import initial_state, restore  # slow to import
+
+    with closing(SqliteSpool(folder / SPOOL)) as spool:
+        saved = spool.load()
+    config, prepared = read_config(folder / "config.json"), folder / "prompts.msgpack"
+    if config and prepared.exists():
+        prompts = load_prompt_set(prepared)
+        restore(initial_state(config, prompts), saved, prompts)
 
 
 def _new_run(config: Config, folder: Path, checkpoints: list[tuple[int, Path]]) -> str:

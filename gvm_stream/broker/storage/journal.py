@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from contextlib import suppress
+
 import msgspec
 
 from gvm_stream.allocator.types import Outcome
@@ -176,6 +179,21 @@ Entry = (
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder: msgspec.msgpack.Decoder[Entry] = msgspec.msgpack.Decoder(Entry)
+
+
+class _Revised(msgspec.Struct):
+    revision: int = 0
+
+
+def is_old(snapshot: bytes | None, journal: Sequence[bytes]) -> bool:
+    """Return whether a journal has entries of an earlier revision. What cannot be read is left to the replay."""
+    with suppress(msgspec.MsgspecError, ValueError):
+        if journal and snapshot is not None:
+            return msgspec.msgpack.decode(snapshot, type=_Revised).revision < REVISION
+        if journal:
+            tag, *fields = msgspec.msgpack.decode(journal[0], type=list, strict=False)
+            return tag != Upgraded.__struct_config__.tag or fields < [REVISION]
+    return False
 
 
 def encode_entry(entry: Entry) -> bytes:

@@ -60,6 +60,8 @@ class Saved(msgspec.Struct, frozen=True, kw_only=True):
     """Entries since the snapshot, oldest first."""
     lost_batches: int = 0
     """Number of committed batches that were in the spool and are not any more."""
+    batches: dict[int, bytes] = {}
+    """The stored batches by their steps if the journal is an old one, whose replay must be checked; else none."""
 
 
 class Spool(Protocol):

@@ -13,6 +13,7 @@ from pathlib import Path
 import msgspec
 import xxhash
 
+from gvm_stream.broker.storage.journal import is_old
 from gvm_stream.broker.storage.payload_files import Extent, PayloadBytes, PayloadFiles
 from gvm_stream.broker.storage.spool import Changes, Payloads, Saved, SpoolWrite
 from gvm_stream.errors import StreamError
@@ -95,10 +96,10 @@ class SqliteSpool:
 
     def load(self) -> Saved:
         with _failing(self._path, "read"):
-            snapshot, journal = _history(self._db, self._path)
+            saved = _history(self._db, self._path)
         noted = self._note.read_text() if self._note.exists() else ""
         lost = int(noted) - self._committed if noted.isdecimal() else 0
-        return Saved(snapshot=snapshot, journal=journal, lost_batches=max(0, lost))
+        return msgspec.structs.replace(saved, lost_batches=max(0, lost))
 
     def prepare(self, turns: Sequence[Changes]) -> SpoolWrite:
         journal: list[bytes] = []
@@ -255,16 +256,17 @@ def read_copy(path: Path) -> Saved:
             if path.stat().st_mtime_ns == changed:  # otherwise the log has been moved into the database meanwhile
                 with closing(sqlite3.connect(copy)) as db:
                     db.text_factory = bytes
-                    snapshot, journal = (None, []) if _is_new(db, path) else _history(db, path)
-                return Saved(snapshot=snapshot, journal=journal)
+                    return Saved(snapshot=None, journal=[]) if _is_new(db, path) else _history(db, path)
     raise StreamError(f"spool {path} cannot be read: the run changes it faster than it can be copied")
 
 
-def _history(db: sqlite3.Connection, path: Path) -> tuple[bytes | None, list[bytes]]:
+def _history(db: sqlite3.Connection, path: Path) -> Saved:
     parts = [_unsealed(part, path) for (part,) in db.execute("SELECT content FROM snapshot ORDER BY id")]
     rows = db.execute("SELECT entries FROM journal WHERE id >= ifnull((SELECT next FROM snapshot), 0) ORDER BY id")
     journal = [entry for (row,) in rows.fetchall() for entry in _entries.decode(_unsealed(row, path))]
-    return b"".join(parts) if parts else None, journal
+    snapshot = b"".join(parts) if parts else None
+    stored = db.execute("SELECT step, content FROM batch").fetchall() if is_old(snapshot, journal) else []
+    return Saved(snapshot=snapshot, journal=journal, batches={step: _unsealed(one, path) for step, one in stored})
 
 
 def _unsealed(sealed: bytes, path: Path) -> bytes:

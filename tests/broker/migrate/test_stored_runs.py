@@ -4,13 +4,15 @@
 resumed, and killed after batch 12: a snapshot and a journal after it. A new format version gets a run of its own.
 `stored/adaptive-0c76aed3.msgpack.xz` is what `support/journalled_run.py` stores at that commit, and
 `adaptive-0a835b18.msgpack.xz` likewise with `--labelled`. `killed-COMMIT.msgpack.xz` has the runs of
-`support/killed_runs.py`, with the counts of that commit's own allocator.
+`support/killed_runs.py`, with the counts of that commit's own allocator. `batches-COMMIT.msgpack.xz` has those whose
+plans may depend on rounding again, with their stored batches.
 """
 
 from __future__ import annotations
 
 import lzma
 import subprocess
+from collections import Counter
 from contextlib import closing
 from pathlib import Path
 
@@ -20,13 +22,14 @@ import pytest
 from gvm_stream.allocator.objectives import Own, Power
 from gvm_stream.allocator.types import ClosedGroup, Scored
 from gvm_stream.broker.dispatch.dispatcher import Dispatcher
+from gvm_stream.broker.migrate.journal import OldDecider
 from gvm_stream.broker.migrate.journal import revision_of as revision_in
 from gvm_stream.broker.resume.allowed_changes import read_config
 from gvm_stream.broker.resume.recovery import initial_state, recover
 from gvm_stream.broker.run_state import RunState
-from gvm_stream.broker.storage.journal import REVISION, Upgraded, encode_entry
-from gvm_stream.broker.storage.spool import Saved
-from gvm_stream.broker.storage.sqlite_spool import SqliteSpool, batches_in
+from gvm_stream.broker.storage.journal import REVISION, CheckpointsAdvanced, Upgraded, encode_entry
+from gvm_stream.broker.storage.spool import Changes, Saved
+from gvm_stream.broker.storage.sqlite_spool import SqliteSpool, batches_in, read_copy
 from gvm_stream.config import (
     AllocationSection,
     Config,
@@ -143,11 +146,15 @@ def test_a_journal_of_the_first_adaptive_rule_gives_its_batch_and_the_run_goes_o
     assert min(len(group.members) for batch in later[-10:] for group in batch) == 1
 
 
-KILLED = {
-    f"{path.name.removeprefix('killed-').removesuffix('.msgpack.xz')}-{name}": stored
-    for path in sorted(STORED.glob("killed-*.msgpack.xz"))
-    for name, stored in msgspec.msgpack.decode(lzma.decompress(path.read_bytes()), strict=False).items()
-}
+def stored_runs(kind):
+    return {
+        f"{path.name.removeprefix(f'{kind}-').removesuffix('.msgpack.xz')}-{name}": stored
+        for path in sorted(STORED.glob(f"{kind}-*.msgpack.xz"))
+        for name, stored in msgspec.msgpack.decode(lzma.decompress(path.read_bytes()), strict=False).items()
+    }
+
+
+KILLED, WITH_BATCHES = stored_runs("killed"), stored_runs("batches")
 
 
 def resumed(stored, folder, saved):
@@ -162,13 +169,48 @@ def revision_of(stored):
     return revision_in(stored["snapshot"] and msgspec.msgpack.decode(stored["snapshot"]), stored["journal"])
 
 
+def saved_of(stored, oldest=0):
+    """Return what the spool has if every checkpoint includes the batches before `oldest`."""
+    journal = stored["journal"] + [encode_entry(CheckpointsAdvanced(oldest))] * bool(oldest)
+    batches = dict(list(enumerate(stored.get("batches", ())))[oldest:])
+    return Saved(snapshot=stored["snapshot"], journal=journal, batches=batches)
+
+
+def outcomes_in(batches):
+    """Return the numbers of groups, successes and failures of each prompt, as `killed_runs.counts` has them."""
+    found = [[0, 0, 0] for _ in range(killed_runs.PROMPTS)]
+    position = {prompt.id: i for i, prompt in enumerate(killed_runs.prompt_set(labelled=False).train)}
+    for group in (group for batch in batches for group in msgspec.msgpack.decode(batch)["groups"]):
+        won = Counter(
+            one["reward"] >= 0.5 if one.get("success") is None else one["success"] for one in group["rollouts"]
+        )
+        row = found[position[group["prompt"]]]
+        row[:] = row[0] + 1, row[1] + won[True], row[2] + won[False]
+    return found
+
+
+def check_went_on_from_batches(state, stored, oldest=0):
+    """Every prompt has the results of its stored batches, and none that the release did not give it."""
+    found, written = killed_runs.counts(state)["counts"], stored["counts"]
+    for rows in zip(outcomes_in(stored["batches"][oldest:]), found["prompts"], written["prompts"], strict=True):
+        assert all(least <= count <= most for least, count, most in zip(*rows, strict=True))
+    assert (found["batches"], found["evaluations"]) == (written["batches"], written["evaluations"])
+    assert found["tokens"]["trained"] == written["tokens"]["trained"]
+    assert sum(found["tokens"].values()) == sum(written["tokens"].values())
+    assert found["running"] == found["closed"] == []
+    assert state.conserved
+
+
 @pytest.mark.parametrize("name", KILLED)
 def test_a_killed_run_has_the_counts_of_the_release_that_wrote_it_and_goes_on(name, tmp_path) -> None:
-    stored = KILLED[name]
-    dispatcher = resumed(stored, tmp_path, Saved(snapshot=stored["snapshot"], journal=stored["journal"]))
+    stored = WITH_BATCHES.get(name, KILLED[name])
+    dispatcher = resumed(stored, tmp_path, saved_of(stored))
     found = killed_runs.counts(dispatcher.state)
-    assert found["counts"] == stored["counts"]
-    assert found["coefficients"] == pytest.approx(stored["coefficients"])
+    if found["counts"]["running"] or not dispatcher.state.allocator.settings.learns:
+        assert found["counts"] == stored["counts"]
+        assert found["coefficients"] == pytest.approx(stored["coefficients"])
+    else:  # this processor rounds otherwise
+        check_went_on_from_batches(dispatcher.state, stored)
 
     snapshot = dispatcher.take_changes().snapshot
     assert (snapshot is not None) == (revision_of(stored) < REVISION)
@@ -177,6 +219,49 @@ def test_a_killed_run_has_the_counts_of_the_release_that_wrote_it_and_goes_on(na
         again = resumed(stored, tmp_path, Saved(snapshot=snapshot, journal=[]))
         assert killed_runs.counts(again.state) == found
     killed_runs.train_on(dispatcher.state, 3)
+
+
+def swap_prompts(monkeypatch, step):
+    """Let the replay give two groups of a batch each other's prompt, as rounding does with a tie."""
+    plan_batch = OldDecider.plan_batch
+
+    def swapped(self, prompts, number, *arguments):
+        planned = plan_batch(self, prompts, number, *arguments)
+        if number == step and len(planned) > 1:
+            first, last = planned[0], planned[-1]
+            planned[0], planned[-1] = first._replace(prompt=last.prompt), last._replace(prompt=first.prompt)
+        return planned
+
+    monkeypatch.setattr(OldDecider, "plan_batch", swapped)
+
+
+@pytest.mark.parametrize(("step", "oldest"), [(4, 0), (5, 0), (8, 6), (5, 7), (5, 10)])
+@pytest.mark.parametrize("name", ["0a835b18-graded", "0a835b18-adaptive", "0c76aed3-carried", "569f97a-learned"])
+def test_a_replay_that_plans_otherwise_goes_on_from_the_stored_batches(
+    name, step, oldest, monkeypatch, tmp_path
+) -> None:
+    stored = WITH_BATCHES[name]
+    swap_prompts(monkeypatch, step)
+    dispatcher = resumed(stored, tmp_path, saved_of(stored, oldest))
+    check_went_on_from_batches(dispatcher.state, stored, oldest)
+
+    again = resumed(stored, tmp_path, Saved(snapshot=dispatcher.take_changes().snapshot, journal=[])).state
+    used = {
+        one["work"] for group in msgspec.msgpack.decode(stored["batches"][-1])["groups"] for one in group["rollouts"]
+    }
+    assert min(item.rollout_id for item in again.allocator.ask(4, again.allocator.version)) > max(used)
+    killed_runs.train_on(again, 2)
+
+
+def test_a_spool_gives_its_batches_with_an_old_journal_only(tmp_path) -> None:
+    stored, path = WITH_BATCHES["0a835b18-graded"], tmp_path / "spool.sqlite"
+    batches = dict(enumerate(stored["batches"]))
+    with closing(SqliteSpool(path)) as spool:
+        spool.write(spool.prepare([Changes(journal=stored["journal"], committed=list(batches.items()))]))
+        assert spool.load().batches == read_copy(path).batches == batches
+        upgraded = resumed(stored, tmp_path, spool.load()).take_changes()
+        spool.write(spool.prepare([upgraded, Changes(journal=[encode_entry(CheckpointsAdvanced(0))])]))
+        assert spool.load().batches == {}
 
 
 def test_the_plans_in_a_journal_of_revision_6_count_and_not_those_of_the_rule(monkeypatch, tmp_path) -> None:

@@ -9,6 +9,8 @@ import pytest
 from gvm_stream.broker.fingerprints.run import fingerprints_of
 from gvm_stream.broker.main import SPOOL, main
 from gvm_stream.broker.resume.allowed_changes import check_resume, nothing_left, recovery_advice
+from gvm_stream.broker.resume.recovery import initial_state
+from gvm_stream.broker.storage.journal import REVISION, Asked, Upgraded, encode_entry
 from gvm_stream.broker.storage.spool import Changes
 from gvm_stream.broker.storage.sqlite_spool import SqliteSpool
 from gvm_stream.config.file import parse_config, written
@@ -16,6 +18,8 @@ from gvm_stream.config.overrides import apply_override
 from gvm_stream.config.wording import PYTHON_CALL
 from gvm_stream.errors import ConfigError, StreamError
 from gvm_stream.runner.run import already_done
+from gvm_stream.tasks.data.prompt_store import save_prompt_set
+from tests.support.scripted_peers import prompt_set
 from tests.support.spools import commit
 
 SETTLED = 4
@@ -163,6 +167,26 @@ def test_after_a_failure_a_run_continues_unless_its_state_is_damaged(run):
     assert recovery_advice(changed(), run).startswith(
         "begin a new run from the newest checkpoint with: gvm-stream run "
     )
+
+
+def test_a_resume_that_got_no_further_is_not_advised_again(run):
+    assert recovery_advice(changed(), run, resumed_after=SETTLED - 1).startswith("continue with: ")
+    advice = recovery_advice(changed(), run, resumed_after=SETTLED)
+    assert "--resume" not in advice
+    assert "remove that cause before you repeat it, or begin a new run from the newest checkpoint" in advice
+
+
+@pytest.mark.parametrize(("issued", "advice"), [(1, "continue with: "), (2, "begin a new run with: ")])
+def test_a_resume_is_advised_only_if_the_journal_replays(issued, advice, tmp_path):
+    (tmp_path / "allocator").mkdir()
+    (tmp_path / "config.json").write_bytes(written(changed()))
+    save_prompt_set(prompt_set(), tmp_path / "prompts.msgpack")
+    with (state := initial_state(changed(), prompt_set())).recording() as recorder:
+        state.apply_asked("p", 1, 0)
+    journal = [Upgraded(REVISION), Asked("p", 1, 0, issued, decisions=tuple(recorder.made))]
+    with closing(SqliteSpool(tmp_path / SPOOL)) as spool:
+        commit(spool, Changes(journal=[*map(encode_entry, journal)]))
+    assert recovery_advice(changed(), tmp_path).startswith(advice)
 
 
 def test_a_run_that_has_not_begun_may_begin(tmp_path):
