@@ -182,7 +182,7 @@ def test_a_mistyped_arm_does_not_run_as_the_untuned_call():
         Trial.parse("arithmetic 1 9000 contorl")
 
 
-@pytest.mark.parametrize(("trained", "answer"), [(500, "Yes"), (4000, "No, it needs more")])
+@pytest.mark.parametrize(("trained", "answer"), [(500, "Yes"), (8000, "No, it needs more")])
 def test_recorded_runs_get_the_verdicts_of_compare_with_their_trained_tokens(trained, answer, tmp_path):
     lines = [{"trial": "noisy 1 0 start", "greedy": 0.2}]
     for seed in (1, 2, 3):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, cast
 
 import msgspec
@@ -13,6 +14,8 @@ from gvm_stream.allocator.monitoring.census import Census, counted
 from gvm_stream.allocator.monitoring.gain import Gain
 from gvm_stream.allocator.online import OnlineAllocator
 from gvm_stream.allocator.types import Disposition
+from gvm_stream.broker.contents import prompt_checksums
+from gvm_stream.broker.fingerprints.run import stored_models
 from gvm_stream.broker.history.report import build_report, environment
 from gvm_stream.broker.history.variance import shown_figures
 from gvm_stream.broker.stopping.run_length import spent
@@ -236,6 +239,8 @@ def report(broker: Broker, now: float) -> RunReport:
         heldout_sampled=broker.prompts.sampled,
     )
     found["judged_in_groups"] = bool(state.comparing)
+    folder = broker.config.run.dir
+    found["checksums"] = stored_models(Path(folder)) | prompt_checksums(broker.prompts, state.evaluated_prompts, folder)
     found["harm"] = state.harm
     return cast("RunReport", shown(found, found["config"]))
 

@@ -7,6 +7,7 @@ import math
 import re
 from collections.abc import Callable
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import msgspec
@@ -21,8 +22,10 @@ from gvm_stream.commands.compare.curves import LearningCurve, cost_ratio
 from gvm_stream.commands.compare.intervals import mean_interval, ratio_interval, t_quantile
 from gvm_stream.commands.compare.runs import read_runs
 from gvm_stream.config.dotted_keys import dotted, nested
+from gvm_stream.tasks.data.prompt_store import save_prompt_set
 from tests.support.browser import check_looks
 from tests.support.report_samples import CONFIG, report, step_row
+from tests.support.scripted_peers import prompt_set
 
 RISING = (0.2, 0.4, 0.6, 0.8)
 GRPO = {"learner.advantage": "grpo"}
@@ -144,7 +147,7 @@ def test_pairing_takes_out_what_seeds_have_in_common() -> None:
 def test_a_lucky_evaluation_does_not_reach_the_target() -> None:
     curve = LearningCurve([0, 10, 20, 30], [0.2, 0.7, 0.3, 0.8], [1, 1, 3, 1])
     assert curve.monotone() == pytest.approx([0.2, 0.4, 0.4, 0.8])
-    assert [curve.cost_to(target) for target in (0.1, 0.6, 0.9)] == [0, pytest.approx(25), None]
+    assert [curve.cost_to(target) for target in (0.1, 0.6, 0.9)] == [0, 30, None]
     assert cost_ratio({0: curve}, {0: curve}, 0.1) is None
 
 
@@ -179,14 +182,16 @@ def test_the_folder_of_a_comparison_stands_for_its_finished_runs_with_the_contro
 def test_tokens_and_time_to_an_accuracy_with_their_ratios(tmp_path: Path, compared: Compare) -> None:
     runs = *arm(tmp_path / "a", 1800, 2000, 2200), *reversed(arm(tmp_path / "b", 900, 1000, 1100, keys=GRPO))
     first, second = compared(*runs, "--accuracy", "0.5")["arms"]
-    assert first["tokens_to_target"]["runs"] == pytest.approx([2700, 3000, 3300])
-    assert first["tokens_to_target"]["mean"] == pytest.approx({"mean": 3000, "half_width": 4.303 * 300 / 3**0.5})
+    assert first["tokens_to_target"]["runs"] == pytest.approx([3600, 4000, 4400])
+    assert first["tokens_to_target"]["mean"] == pytest.approx({"mean": 4000, "half_width": 4.303 * 400 / 3**0.5})
     assert first["tokens_to_target"]["ratio"] is None
     assert second["tokens_to_target"]["ratio"]["interval"] == pytest.approx([2, 2])
-    assert second["seconds_to_target"]["mean"]["mean"] == pytest.approx(15)
+    assert second["seconds_to_target"]["mean"]["mean"] == pytest.approx(20)
     assert second["seconds_to_target"]["ratio"]["times"] == pytest.approx(1)
     assert second["pass_at_k"]["4"]["mean"] == pytest.approx(0.9)
-    assert second["accuracy_at_equal_tokens"]["mean"] > first["accuracy_at_equal_tokens"]["mean"]
+    assert (
+        second["accuracy_at_equal_seconds"]["mean"] == first["accuracy_at_equal_seconds"]["mean"] == pytest.approx(0.8)
+    )
 
 
 @pytest.mark.parametrize(
@@ -266,6 +271,62 @@ def test_runs_that_measure_differently_get_no_ratio(
 def test_prompts_that_are_held_out_of_other_training_data_are_others(tmp_path: Path, printed: Compare) -> None:
     runs = (run_in(tmp_path / name, keys={"data.heldout": "", "data.train": name}) for name in "ab")
     assert "Arm 2 is not comparable with arm 1: it was evaluated with other held-out prompts" in printed(*runs)
+
+
+# --- contents ---
+
+CHECKSUMS = dict.fromkeys(
+    ("model", "tokenizer", "chat_template", "training_rows", "training_tokens", "heldout_rows", "heldout_tokens"), "1"
+)
+
+
+def with_checksums(run: Path, **changed: str) -> Path:
+    file = run / "report.json"
+    file.write_text(json.dumps(json.loads(file.read_text()) | {"checksums": CHECKSUMS | changed}))
+    return run
+
+
+@pytest.mark.parametrize(
+    ("changed", "comparable"),
+    [
+        (["training_rows"], True),
+        (["model"], True),
+        (["model", "tokenizer", "heldout_tokens"], True),
+        (["heldout_rows"], False),
+        (["chat_template"], False),
+        (["tokenizer", "heldout_tokens"], False),
+    ],
+)
+def test_other_content_under_the_same_path_is_another_arm(
+    changed: list[str], comparable: bool, tmp_path: Path, compared: Compare
+) -> None:
+    first, second = arm(tmp_path / "a", 1000, 1000)
+    found = compared(with_checksums(first), with_checksums(second, **dict.fromkeys(changed, "2")))
+    assert found["differing_keys"] == {f"checksum of {name}": ["1", "2"] for name in changed}
+    other = found["arms"][1]
+    assert (not other["not_comparable"]) == bool(other["leads"]) == bool(other["lead_bounds"]) == comparable
+
+
+def test_the_same_content_under_other_paths_is_the_same_arm(tmp_path: Path, compared: Compare) -> None:
+    moved = dict.fromkeys(("model.path", "data.train", "data.heldout", "data.chat_template"), "elsewhere")
+    runs = run_in(tmp_path / "a"), run_in(tmp_path / "b", keys=moved), run_in(tmp_path / "c", keys=moved | GRPO)
+    found = compared(*map(with_checksums, runs))
+    assert [(len(one["runs"]), one["not_comparable"]) for one in found["arms"]] == [(2, []), (1, [])]
+
+
+def test_a_run_without_checksums_does_not_join_two_that_differ(tmp_path: Path, compared: Compare) -> None:
+    old, first, second = arm(tmp_path / "a", 1000, 1000, 1000)
+    found = compared(old, with_checksums(first), with_checksums(second, heldout_rows="2"))
+    assert [(len(one["runs"]), bool(one["not_comparable"])) for one in found["arms"]] == [(2, False), (1, True)]
+    assert any("no checksums of the data of a-0" in note for note in found["notes"])
+
+
+def test_earlier_runs_are_compared_by_the_prompts_in_their_folders(tmp_path: Path, compared: Compare) -> None:
+    runs, prompts = arm(tmp_path / "a", 1000, 1000, 1000), prompt_set()
+    for run, heldout in zip(runs, (prompts.heldout, prompts.heldout, prompts.heldout[1:]), strict=True):
+        save_prompt_set(msgspec.structs.replace(prompts, heldout=heldout), run / "prompts.msgpack")
+    found = [(len(one["runs"]), one["not_comparable"]) for one in compared(*runs)["arms"]]
+    assert found == [(2, []), (1, ["other held-out prompts (their rows differ)"])]
 
 
 # --- what runs are judged by ---
@@ -433,24 +494,49 @@ def test_long_names_and_large_numbers_fit_120_columns_and_stay_text(tmp_path: Pa
     assert max(map(len, text.splitlines())) <= 120
     assert "\x1b" not in text
     assert f"{ESCAPED}7" in text
-    assert text.count("405 G ± 1.72 T") == 8
+    assert text.count("450 G ± 1.91 T") == 8
 
 
-def test_the_terminal_has_the_curves_as_far_as_each_arm_got(tmp_path: Path, printed: Compare) -> None:
-    text = printed(run_in(tmp_path / "a", 2000), run_in(tmp_path / "b", 1000, GRPO))
-    header, *rows = text.partition("Accuracy over tokens\n")[2].splitlines()[:3]
-    assert header.split() == ["arm", "1,000", "2,000", "3,000", "4,000", "5,000", "6,000"]
-    assert [row.split()[2:] for row in rows] == [
-        ["0.300", "0.400", "0.500", "0.600", "0.700", "0.800"],
-        ["0.400", "0.600", "0.800", "-", "-", "-"],
+def test_the_terminal_has_the_evaluations_of_each_arm_as_means_over_its_seeds(tmp_path: Path, printed: Compare) -> None:
+    text = printed(run_in(tmp_path / "a", 2000, accuracies=(0.2, 0.8)), *arm(tmp_path / "b", 1000, 1500, keys=GRPO))
+    _, *rows = text.partition("Accuracy over tokens\n")[2].splitlines()[:3]
+    assert [re.findall(r"\S+ at \S+", row) for row in rows] == [
+        ["0.200 at 0", "0.800 at 2,000"],
+        ["0.200 at 0", "0.400 at 1,250", "0.600 at 2,500", "0.800 at 3,750"],
     ]
-    assert "0:30" in text.partition("Accuracy over time\n")[2].splitlines()[0]
 
 
-def test_a_curve_ends_with_the_first_of_its_seeds_to_finish(tmp_path: Path, printed: Compare) -> None:
-    text = printed(*arm(tmp_path / "a", 2000, 2000), *arm(tmp_path / "b", 1000, 1500, keys=GRPO))
-    *_, second = text.partition("Accuracy over tokens\n")[2].splitlines()[:3]
-    assert second.split()[2:] == ["0.367", "0.533", "0.700", "-", "-", "-"]
+@pytest.mark.parametrize("seed", range(5))
+def test_every_score_and_cost_is_that_of_an_evaluation(seed: int, tmp_path: Path, printed: Compare) -> None:
+    rng = Random(seed)
+    curves = [(0.1, *(rng.randint(200, 900) / 1000 for _ in range(rng.randint(1, 8)))) for _ in range(3)]
+    runs = [
+        run_in(tmp_path / f"r{i}", rng.randint(500, 3000), {"run.steps": 50 + i}, curve, seconds=rng.randint(5, 30))
+        for i, curve in enumerate(curves)
+    ]
+    for one, curve in zip(json.loads(printed(*runs, "--json"))["arms"], curves, strict=True):
+        for cost in ("tokens", "seconds"):
+            assert one[f"{cost}_to_target"]["runs"][0] in one["runs"][0][cost]
+            assert not (found := one[f"accuracy_at_equal_{cost}"]) or found["mean"] in curve
+    shown = re.findall(r"\b0\.\d{3}\b", printed(*runs).partition("Accuracy over tokens")[2])
+    assert set(map(float, shown)) <= {accuracy for curve in curves for accuracy in curve}
+
+
+@pytest.mark.parametrize(("slow", "answer"), [((0.2, 0.3, 0.4), "Yes"), ((0.2, 0.3, 0.9), "Cannot be told")])
+def test_between_two_evaluations_a_lead_must_hold_against_both(
+    slow: tuple[float, ...], answer: str, tmp_path: Path, compared: Compare
+) -> None:
+    runs = arm(tmp_path / "a", 2000, 2010, accuracies=slow) + arm(tmp_path / "b", 1000, 1000, keys=GRPO)
+    first, second = compared(*runs)["arms"]
+    assert first["accuracy_at_equal_tokens"] is None
+    assert "tokens" not in second["leads"]
+    assert answers(*runs)[AT_EQUAL_TOKENS] == answer
+
+
+def test_rarer_evaluations_make_no_arm_the_costlier(tmp_path: Path) -> None:
+    runs = arm(tmp_path / "a", 2000, 2010, accuracies=(0.2, 0.6, 0.8))
+    runs += arm(tmp_path / "b", 1000, 1000, keys={"eval.every_steps": 1}, accuracies=(0.2, 0.4, 0.6, 0.8, 0.8))
+    assert answers(*runs)[FEWER_TOKENS] == "Cannot be told"
 
 
 def test_json_has_the_verdicts_that_the_text_has(tmp_path: Path, printed: Compare, compared: Compare) -> None:
@@ -467,7 +553,7 @@ def test_the_page_opens_offline_with_curves_tables_and_names_as_text(tmp_path: P
     assert printed(*runs, short, "--html", path).endswith(f"written: {path}\n")
     page = path.read_text()
     assert "\x1b" not in page
-    assert "<td>2: b-*</td><td>950</td><td>0.39" in page
+    assert "<td>2: b-*</td><td>1,000</td><td>0.4 ± 0" in page
     assert "<td>2: b-*</td><td>30</td><td>0.8 ± 0</td>" in page
     assert re.search("<tr><td>4</td>.*<td>0.4</td></tr>", page)
     text = check_looks(path, tmp_path / "profile")

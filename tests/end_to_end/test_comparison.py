@@ -33,5 +33,6 @@ def test_a_killed_comparison_continues_and_both_arms_use_up_one_budget(tmp_path)
     assert output.read_text().count("already done") == 2
     found = json.loads(output.read_text().splitlines()[-1])
     assert found["greedy"]
+    assert not any("checksum" in text for text in (*found["differing_keys"], *found["notes"]))
     assert found["counts_training"]
     assert BUDGET <= found["equal_tokens"] < 1.5 * BUDGET

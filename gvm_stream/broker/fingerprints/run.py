@@ -34,6 +34,8 @@ class RunFingerprints(msgspec.Struct, frozen=True):
     """Checksum of the prepared prompts."""
     data: dict[str, str]
     """Checksums that the data files had when these prompts were prepared, by key."""
+    models: dict[str, str] = {}
+    """`model_checksums` when the run began; empty if an earlier release began it."""
 
     def save(self, folder: Path) -> None:
         write_atomically(folder / FINGERPRINTS, msgspec.json.encode(self, order="deterministic"))
@@ -96,7 +98,9 @@ def compare_with_run(config: Config, folder: Path) -> RunChanges:
                 f"cannot tell whether the reward has changed in {', '.join(uncertain)}; the run takes it for the same, "
                 "so begin a new run from a checkpoint if it is not"
             )
-    return RunChanges(msgspec.structs.replace(now, reward_code=code, data=data), changed, warnings)
+    return RunChanges(
+        msgspec.structs.replace(now, reward_code=code, data=data, models=before.models), changed, warnings
+    )
 
 
 def changed_data_files(config: Config, folder: Path) -> dict[str, str]:
@@ -108,9 +112,21 @@ def changed_data_files(config: Config, folder: Path) -> dict[str, str]:
     return {key: paths[key] for key, checksum in now.data.items() if before.data.get(key, checksum) != checksum}
 
 
-def _stored(folder: Path, now: RunFingerprints) -> RunFingerprints:
+def stored_models(folder: Path) -> dict[str, str]:
+    """Return `RunFingerprints.models` of the run in `folder`."""
+    stored = _read(folder)
+    return stored.models if stored else {}
+
+
+def _read(folder: Path) -> RunFingerprints | None:
     with suppress(OSError, msgspec.DecodeError):
         return msgspec.json.decode((folder / FINGERPRINTS).read_bytes(), type=RunFingerprints)
+    return None
+
+
+def _stored(folder: Path, now: RunFingerprints) -> RunFingerprints:
+    if stored := _read(folder):
+        return stored
     # A run of an earlier release has the plain checksum in its journal, and in its report if it has written one.
     plain = now.plain
     with suppress(OSError, msgspec.DecodeError, KeyError, TypeError):

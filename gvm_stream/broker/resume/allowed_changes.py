@@ -12,6 +12,7 @@ from typing import Any
 
 import msgspec
 
+from gvm_stream.broker.contents import model_checksums
 from gvm_stream.broker.evaluation.comparability import reward_settings
 from gvm_stream.broker.fingerprints.run import (
     RunChanges,
@@ -152,7 +153,7 @@ def resume_notices(config: Config, folder: Path) -> list[str]:
 def read_fingerprints(config: Config, folder: Path) -> RunFingerprints:
     """Return the fingerprints with which the allocator starts, and log the `resume_notices`."""
     if (kept := batches_in(folder / SPOOL)) is None:
-        return fingerprints_of(config, folder)
+        return msgspec.structs.replace(fingerprints_of(config, folder), models=model_checksums(config))
     comparison = compare_with_run(config, folder)
     for line in _notices(comparison, folder, kept[0]):
         log.log(logging.WARNING if line.startswith("warning: ") else logging.INFO, line.removeprefix("warning: "))

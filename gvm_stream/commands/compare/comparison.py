@@ -6,13 +6,14 @@ import math
 import os
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from typing import Any, get_args
+from typing import get_args
 
 import msgspec
 
-from gvm_stream.commands.compare.curves import LearningCurve, cost_ratio, lead_at
+from gvm_stream.commands.compare.contents import differences, other_measures_of
+from gvm_stream.commands.compare.curves import LearningCurve, accuracy_at, cost_ratio, is_seen_behind, lead_bounds
 from gvm_stream.commands.compare.intervals import mean_interval
-from gvm_stream.commands.compare.keys import beside_allocation, differing, experiment, other_measures
+from gvm_stream.commands.compare.keys import beside_allocation
 from gvm_stream.commands.compare.notes import about_arm, about_measures, about_runs
 from gvm_stream.commands.compare.result import ArmResult, CostToTarget, RunComparison, RunCurves
 from gvm_stream.commands.compare.runs import ComparedRun, Cost
@@ -46,38 +47,34 @@ def compare(
     target = _default_target(runs, measure) if target is None else target
     equal = {cost: min(run.curve(cost).cost[-1] for run in runs) for cost in get_args(Cost)}
     results = [_result(arm, arms[0], target, equal) for arm in arms]
-    configs = [experiment(arm[0].config) for arm in arms]
-    keys = {key: [config.get(key) for config in configs] for key in differing(configs)}
+    keys = differences([arm[0] for arm in arms])
     notes = [*left_out, *about_runs(runs), *about_measures(runs, measure)]
     if target is None:
         notes.append(f"There is no target: no {measure} rose by more than its error. Choose one with --{measure}.")
-    for number, (result, config) in enumerate(zip(results, configs, strict=True), 1):
-        others = beside_allocation(differing([configs[0], config]))
+    for number, (result, arm) in enumerate(zip(results, arms, strict=True), 1):
+        others = beside_allocation([*differences([arms[0][0], arm[0]])])
         notes += [f"Arm {number} {words}." for words in about_arm(result, measure, others)]
     return RunComparison(
         target, equal["tokens"], equal["seconds"], results, keys, notes, measure, greedy, counts_training
     )
 
 
-def _other_measures(first: ComparedRun, second: ComparedRun) -> list[str]:
-    return other_measures(first.config, second.config, greedy=first.judged_greedily)
-
-
 def _arms(runs: Sequence[ComparedRun]) -> list[list[ComparedRun]]:
     arms: list[list[ComparedRun]] = []
-    configs: list[dict[str, Any]] = []
     for run in runs:
-        if (config := experiment(run.config)) not in configs:
-            configs.append(config)
-            arms.append([])
-        arms[configs.index(config)].append(run)
+        # A run without checksums is like two others that differ in theirs, so every run of an arm is asked.
+        own = next((arm for arm in arms if not any(differences([run, other]) for other in arm)), None)
+        if own is None:
+            arms.append([run])
+        else:
+            own.append(run)
     return arms
 
 
 def _default_target(runs: Sequence[ComparedRun], measure: Measure) -> float | None:
     """Return an accuracy near the highest that all runs reach. Runs that did not learn do not count, nor do those that
     were cut short if there are others, nor those that were evaluated differently from the first."""
-    runs = [run for run in runs if not _other_measures(runs[0], run)]
+    runs = [run for run in runs if not other_measures_of(runs[0], run)]
     rising = [run.curve("tokens").monotone() for run in runs]
     start = max(curve[0] for curve in rising)
     ends = [
@@ -98,10 +95,14 @@ def _result(
     target: float | None,
     equal: Mapping[Cost, float],
 ) -> ArmResult:
-    not_comparable = _other_measures(baseline[0], arm[0])
+    not_comparable = [*dict.fromkeys(reason for a in baseline for b in arm for reason in other_measures_of(a, b))]
     against = () if arm is baseline or not_comparable else baseline
     curves = [run.curve("tokens") for run in arm]
     last = [{k: value for k, value in run.evaluations[-1].pass_at_k.items() if value is not None} for run in arm]
+    at_equal = {cost: accuracy_at([run.curve(cost) for run in arm], at) for cost, at in equal.items()}
+    bounds = {
+        cost: lead_bounds(_by_seed(against, cost), _by_seed(arm, cost), at) for cost, at in equal.items() if against
+    }
     return ArmResult(
         name=_name([run.name for run in arm]),
         runs=[_curves(run) for run in arm],
@@ -111,11 +112,14 @@ def _result(
         tokens=mean_interval([curve.cost[-1] for curve in curves]),
         accuracy_before=mean_interval([curve.accuracy[0] for curve in curves]),
         accuracy_after=mean_interval([curve.accuracy[-1] for curve in curves]),
-        accuracy_at_equal_tokens=mean_interval([curve.accuracy_at(equal["tokens"]) for curve in curves]),
-        accuracy_at_equal_seconds=mean_interval([run.curve("seconds").accuracy_at(equal["seconds"]) for run in arm]),
+        accuracy_at_equal_tokens=at_equal["tokens"],
+        accuracy_at_equal_seconds=at_equal["seconds"],
         leads={
-            cost: lead_at(_by_seed(against, cost), _by_seed(arm, cost), at) for cost, at in equal.items() if against
+            cost: least
+            for cost, (least, _) in bounds.items()
+            if at_equal[cost] and accuracy_at([run.curve(cost) for run in against], equal[cost])
         },
+        lead_bounds=bounds,
         pass_at_k={
             k: mean_interval([row[k] for row in last])
             for k in sorted(last[0], key=int)
@@ -152,7 +156,9 @@ def _cost(arm: Sequence[ComparedRun], baseline: Sequence[ComparedRun], cost: Cos
     reached = [value for value in found if value is not None]
     ratio = cost_ratio(base, own, target) if base else None
     at_least = ratio is not None and any(curve.cost_to(target) is None for curve in base.values())
-    return CostToTarget(found, mean_interval(reached) if len(reached) == len(found) else None, ratio, at_least)
+    behind, ahead = (base, own) if ratio and ratio["times"] > 1 else (own, base)
+    seen = ratio is not None and is_seen_behind([*behind.values()], [*ahead.values()], target)
+    return CostToTarget(found, mean_interval(reached) if len(reached) == len(found) else None, ratio, at_least, seen)
 
 
 def _by_seed(arm: Sequence[ComparedRun], cost: Cost) -> dict[tuple[str, int], LearningCurve]:

@@ -10,7 +10,7 @@ from gvm_stream.commands.compare.tables import COST_NAME, COST_TEXT, ratio_text
 from gvm_stream.runner.display.report.conclusions import Conclusion
 
 ONE_SEED = "With one seed, that may be chance."
-UNSEEN = "That is a guess, since the arm that is behind was not evaluated on its way there."
+UNSEEN = "The arm that is behind may have been there as early, but was not evaluated then."
 
 
 def conclusions(comparison: RunComparison) -> list[Conclusion]:
@@ -27,17 +27,25 @@ def conclusions(comparison: RunComparison) -> list[Conclusion]:
 
 def _lead(comparison: RunComparison, number: int, cost: Cost) -> Conclusion:
     first, arm, at = comparison.arms[0], comparison.arms[number - 1], comparison.equal(cost)
-    question, lead = f"Is arm {number} better than arm 1 at equal {COST_NAME[cost]}?", arm.leads[cost]
-    mean, half = lead["mean"], lead["half_width"]
+    question = f"Is arm {number} better than arm 1 at equal {COST_NAME[cost]}?"
     spent = f"{COST_TEXT[cost](at)} tokens" if cost == "tokens" else COST_TEXT[cost](at)
-    text = f"At {spent}, its {comparison.score} differs by {mean:+.3f}"
+    least, greatest = arm.lead_bounds[cost]
+    if cost in arm.leads:
+        lead, text = least, f"At {spent}, its {comparison.score} differs by"
+    elif least["mean"] > 0 or greatest["mean"] < 0:
+        lead = least if least["mean"] > 0 else greatest
+        text = f"By the evaluations before and after {spent}, its {comparison.score} differs by at least"
+    else:
+        return Conclusion(question, "Cannot be told", "unclear", f"Not all runs were evaluated at {spent}.")
+    mean, half = lead["mean"], lead["half_width"]
+    text += f" {mean:+.3f}"
     if half is None or _has_one_seed(first, arm):
         return Conclusion(question, "Cannot be told", "unclear", f"{text}. {ONE_SEED}")
     text += f" ({mean - half:+.3f} to {mean + half:+.3f})."
     if abs(mean) <= half:
         return Conclusion(question, "No lead is shown", "unclear", f"{text} The interval includes 0.")
     behind = first if mean > 0 else arm
-    if doubt := UNSEEN if behind.is_unseen_at(cost, at) else _time_lost(behind, cost):
+    if doubt := _time_lost(behind, cost):
         return Conclusion(question, "Cannot be told", "unclear", f"{text} {doubt}")
     if mean > 0:
         return Conclusion(question, "Yes", "good", text)
@@ -59,12 +67,12 @@ def _saving(comparison: RunComparison, number: int, cost: Cost) -> Conclusion:
     if low <= 1 <= high:
         return Conclusion(question, "No saving is shown", "unclear", f"{text} The interval includes 1.")
     behind = first if low > 1 else arm
-    if doubt := UNSEEN if behind.reaches_target_unseen else _time_lost(behind, cost):
+    if low <= 1 and needed.at_least:
+        return Conclusion(question, "Cannot be told", "unclear", f"{text} A longer run of arm 1 would tell.")
+    if doubt := _time_lost(behind, cost) if needed.seen_behind else UNSEEN:
         return Conclusion(question, "Cannot be told", "unclear", f"{text} {doubt}")
     if low > 1:
         return Conclusion(question, "Yes", "good", text)
-    if needed.at_least:
-        return Conclusion(question, "Cannot be told", "unclear", f"{text} A longer run of arm 1 would tell.")
     return Conclusion(question, "No, it needs more", "bad", text)
 
 

@@ -18,13 +18,17 @@ INCIDENTAL = (
 )
 """Keys, and key prefixes, in which the runs of one arm may differ."""
 DEVICES = ("learner.device", "producer.device")
-PROMPTS = (
+ROWS = (
     *("data.source", "data.heldout", "data.name", "data.revision", "data.prompt_", "data.answer_column"),
-    *("data.format", "data.system", "data.chat_template", "data.max_prompt_tokens", "data.reasoning_gym."),
-    *("data.choice_", "data.column_names", "data.sheet", "data.images", "data.processor_kwargs"),
-    *("environment.id", "environment.args", "environment.heldout_args", "environment.tools", "eval.prompts"),
-    "environment.agent",
+    *("data.max_prompt_tokens", "data.reasoning_gym.", "data.choice_", "data.column_names", "data.sheet"),
+    "eval.prompts",
 )
+"""Keys that choose the held-out rows."""
+PRESENTATION = (
+    *("data.format", "data.system", "data.chat_template", "data.images", "data.processor_kwargs"),
+    *("environment.id", "environment.args", "environment.heldout_args", "environment.tools", "environment.agent"),
+)
+"""Keys that say how the model gets them."""
 VERIFIER = (
     *("verifier.kind", "verifier.options", "verifier.weights", "verifier.answer_marker", "verifier.function"),
     *("verifier.success", "verifier.numeric.", "verifier.math.", "verifier.patterns.", "verifier.code."),
@@ -54,17 +58,23 @@ def beside_allocation(keys: Sequence[str]) -> list[str]:
     return [key for key in method if key in SHARED or not key.startswith(("allocation.", "learner.advantage", "eval."))]
 
 
-def other_measures(first: Values, second: Values, *, greedy: bool) -> list[str]:
-    """Return why the accuracies of two runs do not mean the same, each reason with its keys."""
+def other_measures(first: Values, second: Values, *, greedy: bool, rows_known: bool) -> list[str]:
+    """Return why the accuracies of two runs do not mean the same, each reason with its keys. With `rows_known`,
+    the keys that choose the held-out rows do not count."""
     if greedy:
         first, second = ({**config, "eval.temperature": 0, "eval.top_p": 1} for config in (first, second))
-    aspects = {"other held-out prompts": _prompts, "another verifier": _verifier, "other sampling": _sampling}
+    prompts = _presentation if rows_known else _prompts
+    aspects = {"other held-out prompts": prompts, "another verifier": _verifier, "other sampling": _sampling}
     found = {aspect: differing([values(first), values(second)]) for aspect, values in aspects.items()}
     return [f"{aspect} ({', '.join(keys)})" for aspect, keys in found.items() if keys]
 
 
+def _presentation(config: Values) -> Values:
+    return {key: value for key, value in config.items() if key.startswith(PRESENTATION)}
+
+
 def _prompts(config: Values) -> Values:
-    values = {key: value for key, value in config.items() if key.startswith(PROMPTS)}
+    values = {key: value for key, value in config.items() if key.startswith(ROWS + PRESENTATION)}
     if config.get("data.heldout") or config.get("data.heldout_sets"):
         return values | {"data.heldout_share": None, "data.heldout_by": None}
     return values | {key: config.get(key) for key in ("data.train", "data.train_sets", "data.train_split")}

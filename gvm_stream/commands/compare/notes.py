@@ -20,7 +20,8 @@ def about_runs(runs: Sequence[ComparedRun]) -> Iterator[str]:
         names = ", ".join(by_code.values())
         yield f"The code of the rewards {differs} between {names}, so their scores may not compare."
     first = [run.name for run in runs if run.heldout_rows == "first"]
-    if first and any(run.heldout_rows == "sample" for run in runs):
+    unchecked = any("heldout_rows" not in run.checksums for run in runs)
+    if first and unchecked and any(run.heldout_rows == "sample" for run in runs):
         yield (
             f"In {', '.join(first)}, begun by an earlier version, accuracy is that of the first held-out rows, and in "
             "others that of a random sample. A difference may be due to the prompts."
@@ -31,6 +32,9 @@ def about_runs(runs: Sequence[ComparedRun]) -> Iterator[str]:
             f"In {', '.join(older)}, from an earlier version, accuracy is the mean reward. That is the same as the "
             "share of successes only if rewards are 0 or 1."
         )
+    for content, name in (("model", "models"), ("heldout_rows", "data")):
+        if len(runs) > 1 and (unknown := [run.name for run in runs if content not in run.checksums]):
+            yield f"There are no checksums of the {name} of {', '.join(unknown)}, so equal paths count as equal {name}."
 
 
 def about_measures(runs: Sequence[ComparedRun], measure: Measure) -> Iterator[str]:
@@ -72,6 +76,6 @@ def about_arm(arm: ArmResult, measure: Measure, beside_allocation: Sequence[str]
         yield "never reaches the target" + (f" in {missed} of its {runs} runs" if missed < runs else "")
     if arm.reaches_target_unseen:
         advice = "set eval.temperature = 0 for a greedy curve" if arm.runs[0].greedy else "lower eval.every_steps"
-        yield f"reaches the target before its second evaluation, so its cost is a guess: {advice}"
+        yield f"is at the target in its second evaluation, and may have reached it much earlier: {advice}"
     if 0 in costs:
         yield f"is at the target before training: choose a higher --{measure}"

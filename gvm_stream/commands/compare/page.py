@@ -44,9 +44,9 @@ def render(comparison: RunComparison) -> str:
 def _accuracy(comparison: RunComparison, cost: Cost, title: str, x_label: str) -> Chart:
     curves = []
     for label, arm in zip(tables.labels(comparison), comparison.arms, strict=True):
-        x = arm.evaluated_at(cost)
-        curves.append((x, _series(label, [arm.accuracy_at(cost, at) for at in x])))
-    note = "Means over seeds. Bars: 95 % intervals."
+        x, means = zip(*arm.evaluations(cost), strict=True)
+        curves.append((x, _series(label, means)))
+    note = "Points: evaluations, as means over seeds; lines only join them. Bars: 95 % intervals."
     if comparison.target_accuracy is not None:
         note += " Dashed: the target."
     return curves_chart(

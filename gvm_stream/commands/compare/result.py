@@ -2,23 +2,20 @@
 
 from __future__ import annotations
 
+import statistics
 from collections.abc import Sequence
 from typing import Any
 
 import msgspec
-import numpy as np
 
 from gvm_stream.commands.compare.intervals import MeanInterval, RatioInterval, mean_interval
 from gvm_stream.commands.compare.runs import Cost
 from gvm_stream.stream.report.heldout_scores import Measure
 from gvm_stream.stream.report.schema import HeldoutChange
 
-NEAR = 0.9
-"""Share of the cost of an evaluation from which on that evaluation tells the accuracy well enough."""
-
 
 class CostToTarget(msgspec.Struct, frozen=True):
-    """The tokens or seconds until the target."""
+    """The tokens or seconds until the first evaluation at the target."""
 
     runs: list[float | None]
     """Cost of each run; None for a run that never reaches the target."""
@@ -28,6 +25,8 @@ class CostToTarget(msgspec.Struct, frozen=True):
     """Cost of the first arm divided by that of this arm."""
     at_least: bool
     """Whether the ratio is a lower bound, because a run of the first arm ended below the target."""
+    seen_behind: bool
+    """Whether the costlier of the two arms was evaluated below the target at the cost of the other."""
 
 
 class RunCurves(msgspec.Struct, frozen=True):
@@ -58,10 +57,13 @@ class ArmResult(msgspec.Struct, frozen=True):
     """Tokens until the last evaluation."""
     accuracy_before: MeanInterval
     accuracy_after: MeanInterval
-    accuracy_at_equal_tokens: MeanInterval
-    accuracy_at_equal_seconds: MeanInterval
+    accuracy_at_equal_tokens: MeanInterval | None
+    """None unless all its runs were evaluated at that cost, as for the seconds."""
+    accuracy_at_equal_seconds: MeanInterval | None
     leads: dict[Cost, MeanInterval]
-    """Its accuracy minus that of the first arm, at equal tokens and at equal seconds; empty if they do not compare."""
+    """Its accuracy minus that of the first arm, at the equal costs at which both were evaluated, if they compare."""
+    lead_bounds: dict[Cost, tuple[MeanInterval, MeanInterval]]
+    """The least and the greatest such lead, by the evaluations before and after each cost."""
     pass_at_k: dict[str, MeanInterval]
     """pass@k at the last evaluation, for each k that all runs of the arm have measured."""
 
@@ -71,7 +73,7 @@ class ArmResult(msgspec.Struct, frozen=True):
 
     @property
     def reaches_target_unseen(self) -> bool:
-        """Whether all runs reach the target before their second evaluation, so that any lower cost is possible."""
+        """Whether all runs are at the target in their second evaluation, so that any lower cost is possible."""
         if self.tokens_to_target is None:
             return False
         costs = zip(self.tokens_to_target.runs, self.runs, strict=True)
@@ -80,25 +82,15 @@ class ArmResult(msgspec.Struct, frozen=True):
     def to_target(self, cost: Cost) -> CostToTarget | None:
         return self.tokens_to_target if cost == "tokens" else self.seconds_to_target
 
-    def is_unseen_at(self, cost: Cost, at: float) -> bool:
-        """Return whether a cost lies well before the second evaluation of all runs, so that they may be further."""
-        return all(at < NEAR * getattr(run, cost)[1] for run in self.runs)
-
-    def accuracy_at(self, cost: Cost, at: float) -> MeanInterval | None:
-        """Return the accuracy at a cost in tokens or seconds, interpolated; None beyond the end of a finished run. A
-        run that was cut short counts as far as it got."""
-        if at > max(self.evaluated_at(cost)):
-            return None
-        curves = [(getattr(run, cost), run.accuracy) for run in self.runs]
-        return mean_interval([float(np.interp(at, x, y)) for x, y in curves if at <= max(x)])
-
-    def evaluated_at(self, cost: Cost) -> Sequence[float]:
-        """Return the tokens or seconds at the evaluations of the shortest finished run, or else of the longest run."""
-        finished = [getattr(run, cost) for run in self.runs if run.outcome == "finished"]
-        found: Sequence[float] = (
-            min(finished, key=max) if finished else max((getattr(run, cost) for run in self.runs), key=max)
-        )
-        return found
+    def evaluations(self, cost: Cost) -> list[tuple[float, MeanInterval]]:
+        """Return the mean cost and accuracy of the runs' first evaluations, of their second ones and so on, and at the
+        end of their last ones. Runs that were cut short count only if none has finished."""
+        runs = [run for run in self.runs if run.outcome == "finished"] or self.runs
+        numbers = [*range(min(len(run.accuracy) for run in runs) - 1), -1]
+        return [
+            (statistics.fmean(getattr(run, cost)[i] for run in runs), mean_interval([run.accuracy[i] for run in runs]))
+            for i in numbers
+        ]
 
 
 class RunComparison(msgspec.Struct, frozen=True):
@@ -108,7 +100,7 @@ class RunComparison(msgspec.Struct, frozen=True):
     equal_seconds: float
     arms: list[ArmResult]
     differing_keys: dict[str, list[Any]]
-    """Value in each arm of every key that differs between arms."""
+    """Value in each arm of every key and checksum that differs between arms."""
     notes: list[str]
     measure: Measure = "accuracy"
     """The held-out figure that all fields named after accuracy hold."""

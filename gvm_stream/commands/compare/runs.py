@@ -14,6 +14,7 @@ import msgspec
 from msgspec import Meta
 from msgspec.structs import replace
 
+from gvm_stream.broker.contents import prompt_checksums
 from gvm_stream.broker.history.verdict import RunVerdict, verdict_of
 from gvm_stream.broker.stopping.budgets import trained_tokens
 from gvm_stream.commands.compare.curves import LearningCurve
@@ -24,6 +25,7 @@ from gvm_stream.runner.display.report.file import DAMAGED, REPORT, RunNotEnded, 
 from gvm_stream.stream.protocol.membership import is_open
 from gvm_stream.stream.report.heldout_scores import Measure, bounded, is_complete, success_guessed, unpaired_margin
 from gvm_stream.stream.report.schema import HeldoutChange, RunReport, rows_by_reason
+from gvm_stream.tasks.data.prompt_store import load_prompt_set
 
 ARMS = CONTROL, ALLOCATION = "control", "allocation"
 """The runs of a file's comparison have directories with the name ARM-SEED."""
@@ -96,6 +98,8 @@ class ComparedRun(msgspec.Struct, frozen=True):
     """Rows of the held-out sets that were evaluated. With `first`, these may have been all."""
     success_guessed: bool = False
     reward_code: str = ""
+    checksums: dict[str, str] = {}
+    """As in `RunReport`."""
     verdicts: dict[str, RunVerdict] = {}
     """The verdict on the run alone, by measure."""
     counts_training: bool = True
@@ -198,6 +202,7 @@ def _read(path: Path, name: str) -> ComparedRun:
         "heldout_rows": _heldout_rows(report),
         "success_guessed": success_guessed(report),
         "reward_code": report.get("reward_code", ""),
+        "checksums": report.get("checksums", {}),
         "evaluations": report["history"].get("evaluations"),
         "config": {**defaults(), **_without_own_folder(dotted(report["config"])), **_fitted(report)},
     }
@@ -208,6 +213,10 @@ def _read(path: Path, name: str) -> ComparedRun:
     valid = [row for row in run.evaluations if is_complete(row.samples, row.planned) and not row.superseded]
     rows = [replace(row, changes=bounded(row.changes)) for row in valid if row.accuracy is not None]
     run = _with_costs(replace(run, evaluations=rows), report)
+    if not run.checksums and (file := report_file(path)).name == REPORT:
+        with suppress(DataError, *DAMAGED):  # an earlier release wrote none, but its folder has the prompts
+            prompts = load_prompt_set(file.with_name("prompts.msgpack"))
+            run = replace(run, checksums=prompt_checksums(prompts, run.config["eval.prompts"], run.config["run.dir"]))
     with suppress(*DAMAGED):  # a damaged entry only loses a note
         run = replace(run, verdicts={measure: verdict_of(report, measure) for measure in get_args(Measure)})
     with suppress(*DAMAGED):

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
+from gvm_stream.commands.compare.curves import SAME_COST
 from gvm_stream.commands.compare.intervals import MeanInterval, RatioInterval
 from gvm_stream.commands.compare.result import ArmResult, CostToTarget, RunComparison
 from gvm_stream.commands.compare.runs import Cost
@@ -14,7 +15,8 @@ from gvm_stream.runner.display.terminal import SHARES, UNBOUNDED, UNKNOWN, clock
 
 MAX_CHARACTERS = 200
 """Length of a key's value above which its middle is left out."""
-CURVE_POINTS = 6
+CURVE_POINTS = 5
+"""Greatest number of evaluations in a row of the terminal."""
 COST_NAME: dict[Cost, str] = {"tokens": "tokens", "seconds": "time"}
 COST_TEXT: dict[Cost, Callable[[float], str]] = {"tokens": count, "seconds": clock}
 
@@ -33,6 +35,8 @@ def legend(comparison: RunComparison) -> str:
     return (
         f"Intervals are 95 %, over seeds unless paired by prompt. Tokens are {comparison.token_name}, without those of "
         "evaluations. Time counts from the first evaluation, and includes the later ones. "
+        f"Every score was measured: one at equal cost is that of an evaluation within {100 * SAME_COST:.0f} % of it, "
+        "and the cost of a target is that of the first evaluation there. "
         "A ratio is the cost of arm 1 divided by that of the arm, so above 1 is better."
     )
 
@@ -92,15 +96,15 @@ def _changes(comparison: RunComparison) -> list[TextTable]:
 
 
 def curve(comparison: RunComparison, cost: Cost) -> TextTable:
-    """Return the mean accuracies at equal distances, up to the end of the longest arm."""
-    over, text = COST_NAME[cost], COST_TEXT[cost]
-    end = max(max(arm.evaluated_at(cost)) for arm in comparison.arms)
-    points = [end * ((i + 1) / CURVE_POINTS) for i in range(CURVE_POINTS)]
-    rows = [
-        [label, *(share(found["mean"] if (found := arm.accuracy_at(cost, at)) else None) for at in points)]
-        for label, arm in zip(labels(comparison), comparison.arms, strict=True)
-    ]
-    return TextTable(f"{comparison.score.capitalize()} over {over}", ["arm", *map(text, points)], rows)
+    """Return the first and the last evaluation of each arm, and some of those between."""
+    rows = []
+    for label, arm in zip(labels(comparison), comparison.arms, strict=True):
+        cells = [f"{share(found['mean'])} at {COST_TEXT[cost](at)}" for at, found in arm.evaluations(cost)]
+        shown = sorted({round(i * (len(cells) - 1) / (CURVE_POINTS - 1)) for i in range(CURVE_POINTS)})
+        *earlier, last = (cells[i] for i in shown)
+        rows.append([label, *earlier, *[""] * (CURVE_POINTS - len(shown)), last])
+    header = ["arm", "before", *[""] * (CURVE_POINTS - 2), "final"]
+    return TextTable(f"{comparison.score.capitalize()} over {COST_NAME[cost]}", header, rows)
 
 
 def keys(comparison: RunComparison) -> TextTable:

@@ -446,6 +446,10 @@ class RunReport(TypedDict):
     """Pair of pass@k by k."""
     reward_code: NotRequired[str]
     """Checksum of the code and constants of your rewards, tools and agent; empty without any."""
+    checksums: NotRequired[dict[str, str]]
+    """Checksums by which `gvm-stream compare` tells whether runs had the same models and data: `model`, `tokenizer`,
+    `teacher` and `chat_template` at the start (of a hub model, its commit); `training_rows`, `training_tokens` and
+    `features`; `heldout_rows` and `heldout_tokens` of the evaluated prompts. One that is not known is missing."""
     reward_since: NotRequired[int]
     """Number of batches before the last change of the reward. Their rewards are not comparable with later ones."""
     heldout_prompts: NotRequired[int]
