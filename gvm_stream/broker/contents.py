@@ -24,7 +24,7 @@ TOKENIZER_FILES = (
 
 
 def model_checksums(config: Config) -> dict[str, str]:
-    """Return the checksums of the models and `data.chat_template` as they are now. What this host does not have gets none."""
+    """Return the checksums of the models and `data.chat_template` as they are now, as far as this host has them."""
     found = {
         "model": _model_checksum(config.model.source, MODEL_FILES),
         "tokenizer": _model_checksum(config.model.source, TOKENIZER_FILES),
