@@ -31,8 +31,7 @@ def model_checksums(config: Config) -> dict[str, str]:
     }
     with suppress(ConfigError):  # the file is gone
         found["chat_template"] = checksum_of(read_template(config.data.chat_template))
-    if config.learner.teacher:
-        found["teacher"] = _model_checksum(config.learner.teacher_source, MODEL_FILES)
+    found |= {role: _model_checksum(source, MODEL_FILES) for role, source in config.learner.further_models.items()}
     return {name: checksum for name, checksum in found.items() if checksum}
 
 

@@ -220,3 +220,8 @@ class LearnerSection(msgspec.Struct, frozen=True, dict=True, kw_only=True, forbi
     def teacher_source(self) -> str:
         """The teacher with its revision, as the functions that load it take it."""
         return with_revision(self.teacher, self.teacher_revision)
+
+    @property
+    def further_models(self) -> dict[str, str]:
+        """The sources of the models that training uses beside the policy, by their roles."""
+        return {"teacher": self.teacher_source} if self.teacher else {}
