@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 
@@ -20,10 +19,10 @@ from gvm_stream.config.origins import KeyOrigin, Origins, read_origins
 from gvm_stream.config.overrides import Overrides
 from gvm_stream.config.recipes import RECIPES
 from gvm_stream.config.resolve import METHOD, merge_stored, with_options
+from gvm_stream.config.stream import AUTO
 from gvm_stream.config.wording import PYTHON_CALL
-from gvm_stream.errors import ConfigError, GvmStreamError, StreamError
+from gvm_stream.errors import ConfigError, GvmStreamError
 from gvm_stream.learner.checkpoints.retention import LIMIT, MIN_KEPT
-from gvm_stream.runner.run import check_address
 from gvm_stream.runner.setup.decisions import decide
 from gvm_stream.runner.setup.draft import Draft
 
@@ -60,6 +59,7 @@ def resumed_config(keys: Mapping[str, object], match: Match, inputs: InputFiles,
     if not match.before or not {*match.changed} - {CODE}:  # nothing has to be decided again
         usual = {**defaults(), **implied_keys(keys)}
         reset = {key: usual[key] for key in (*LENGTH, *before) if key.startswith(INCIDENTAL) and key in usual}
+        reset["stream.address"] = AUTO  # unless the call gives one: the last may be in use now
         return load_config(folder, Overrides({**reset, **keys, **files}, PYTHON_CALL))
 
     name = str(stored["run.recipe"])
@@ -128,14 +128,3 @@ def call_origins(config: Config, keys: Mapping[str, object], of_trl: Collection[
     for origin, names in ((KeyOrigin.CALL, keys), (KeyOrigin.TRL, keys.keys() & of_trl)):
         origins |= dict.fromkeys(with_options(dotted(nested({name: keys[name] for name in names}))), origin)
     return read_origins(inputs.folder.parent, values) | origins
-
-
-def on_free_port(config: Config) -> Config:
-    """Move the run to a free port, since another notebook may have a run on the usual port."""
-    try:
-        check_address(config.stream)
-    except (ConfigError, StreamError):
-        with socket.create_server(("127.0.0.1", 0)) as probe:
-            stream = msgspec.structs.replace(config.stream, address=f"tcp://127.0.0.1:{probe.getsockname()[1]}")
-        return msgspec.structs.replace(config, stream=stream)
-    return config

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from os import PathLike
 from pathlib import Path
@@ -19,7 +19,7 @@ from gvm_stream.api.data_keys import Data
 from gvm_stream.api.keys import Translated, translate
 from gvm_stream.api.reward_keys import Reward
 from gvm_stream.api.script_check import script_check
-from gvm_stream.api.settings import call_origins, new_config, on_free_port, resumed_config
+from gvm_stream.api.settings import call_origins, new_config, resumed_config
 from gvm_stream.api.staging import InputFiles, staging_folder
 from gvm_stream.api.trl_notes import differences
 from gvm_stream.broker.fingerprints.fingerprint import CODE
@@ -36,7 +36,8 @@ from gvm_stream.forks.run_imports import server_for, vllm_server_for
 from gvm_stream.runner.display.progress import ExtraOutput
 from gvm_stream.runner.gpus.placement import openmp_for
 from gvm_stream.runner.named_checkpoint import require_continuation
-from gvm_stream.runner.run import already_done, check_run, free_folder, supervise
+from gvm_stream.runner.run import Start, already_done, check_run, placed, supervise
+from gvm_stream.runner.run_folder import new_folder, resumed_folder
 from gvm_stream.stream.report.heldout_scores import heldout_changes
 from gvm_stream.stream.report.schema import HeldoutChange, rows_by_reason
 from gvm_stream.stream.sizing.memory_needs import shape_of
@@ -230,14 +231,14 @@ def train(
         forget()
     if torch := sys.modules.get("torch"):
         torch.cuda.empty_cache()  # or the memory of deleted models would count as used
-    with hidden_meanwhile(), _noting_releases():
+    with hidden_meanwhile(), _noting_releases(), ExitStack() as held:
         with staging_folder(Path(output_dir).absolute()) as staging:
             given = translate(arguments, staging)
             wanted = Path(given.output_dir or OUTPUT_DIR).absolute()
             call, match = own_run(given, wanted)
             for argument, path in given.named.items():
                 require_continuation(argument, path, match.folder if match else None)
-            folder = match.folder if match else free_folder(wanted)
+            folder = held.enter_context(resumed_folder(match.folder) if match else new_folder(wanted))
             inputs = InputFiles(folder)
             inputs.take(staging)
         given.keys = in_folder(given.keys, folder)
@@ -260,11 +261,11 @@ def _run(
 ) -> bool:
     """Run to the end, and return True if the run was interrupted. The `inputs` stay only if it has started."""
     folder, kept = inputs.folder.parent, False
+    held = ExitStack()
     try:
         print_notes(given.notes)
         notes: list[str] = []
         settings = resumed_config(given.keys, match, inputs, notes) if match else new_config(given.keys, inputs, notes)
-        settings = settings if "stream.address" in given.keys else on_free_port(settings)
         if match and (folder / FINGERPRINTS).exists():  # the run knows its reward: a command may have resumed it since
             match = match._replace(changed=[key for key in match.changed if key != CODE])
         if match and (done := already_done(settings, folder)):
@@ -275,7 +276,7 @@ def _run(
             notes += differences(settings, given.trl)
         print_notes(notes)
         resume = folder if match else None
-        start = check_run(settings, resume, decided=not match)
+        start = Start(check_run(settings, resume, decided=not match), held.enter_context(placed(settings, resume)))
         asked = match.before.output_dir if match and match.before else call.output_dir
         inputs.write(CALL.name, msgspec.json.encode(msgspec.structs.replace(call, output_dir=asked)))
         if match:  # a new run does this when it prepares its prompts
@@ -300,6 +301,7 @@ def _run(
         kept = kept and (folder / SPOOL).exists()
         raise
     finally:
+        held.close()
         if not kept:
             inputs.undo()
 

@@ -49,10 +49,11 @@ from gvm_stream.stream.metrics import Metrics
 from gvm_stream.stream.metrics.health import Health
 from gvm_stream.stream.metrics.trackers import Log, Tracked, open_trackers
 from gvm_stream.stream.protocol.authentication import listening
+from gvm_stream.stream.protocol.local_address import located
 from gvm_stream.stream.protocol.membership import open_run, record_ending
 from gvm_stream.stream.protocol.messages import Status
 from gvm_stream.stream.protocol.shared_config import shared_config_of
-from gvm_stream.stream.protocol.sockets import is_loopback, parse_address
+from gvm_stream.stream.protocol.sockets import bind_further, on_one_machine
 from gvm_stream.stream.report.trace import write_trace
 from gvm_stream.tasks.data.progress import relay_progress
 from gvm_stream.tasks.data.prompt_store import describe, load_prompt_set, samples_heldout, save_prompt_set
@@ -97,10 +98,11 @@ async def allocate(
         require_no_secrets(msgspec.to_builtins(config), lambda _: "of the new run")
     metrics, health = Metrics("allocator"), Health(config.stream.silence_s)
     health.waiting_for = "the prompts"
+    address = located(config.stream, folder).address
     # The socket is opened first, so that an occupied port is found before any work is done.
     async with (
         listening(
-            config.stream.address,
+            address,
             "stream.address",
             stream=config.stream,
             server="allocator",
@@ -109,6 +111,7 @@ async def allocate(
         health.turning(),
         trio.open_nursery() as signals,
     ):
+        tcp_address = bind_further(socket.raw, address, folder)
         with metrics.serve(config.metrics, health):
             identity, lobby = open_run(config), Lobby(socket)
             timeline.switch(timeline.MAIN, "prepare the prompts")
@@ -149,7 +152,7 @@ async def allocate(
                 report_working()
                 timeline.end(timeline.MAIN)
                 log.info("gvm-stream %s", own_version())
-                log.info("allocator listens on %s; run directory %s", config.stream.address, folder)
+                log.info("allocator listens on %s; run directory %s", tcp_address, folder)
                 tracked = Tracked(folder, "allocator", msgspec.to_builtins(config))
                 with open_trackers(config.metrics.trackers, tracked) as track:
                     for peer, hello in lobby.hellos.items():
@@ -196,8 +199,7 @@ def open_spool(config: Config, folder: Path) -> Spool:
     if not config.stream.spool:
         return MemorySpool()
     (folder / SPOOL).parent.mkdir(parents=True, exist_ok=True)
-    host, _ = parse_address(config.stream.address, "stream.address")
-    return SqliteSpool(folder / SPOOL, sync_all=not is_loopback(host))
+    return SqliteSpool(folder / SPOOL, sync_all=not on_one_machine(config.stream))
 
 
 async def show_progress(broker: Broker, display: RunDisplay) -> None:

@@ -345,9 +345,25 @@ def _learner(options: argparse.Namespace, overrides: list[str]) -> int:
             return run_learner(config, resume=options.resume, membership=membership, limit_given=given)
 
 
+def _renumbered_folder(config: Config) -> Path | None:
+    """Return the folder of the only run in progress beside `run.dir`, if the run in `run.dir` itself has finished.
+    `gvm-stream run` has numbered it, and a further producer may be started from the same file."""
+    from gvm_stream.config.stream import AUTO
+    from gvm_stream.stream.protocol.local_address import runs_in_progress
+    from gvm_stream.stream.protocol.membership import Membership
+
+    membership = Membership(config, "producer")
+    finished = membership.earlier_ending and membership.is_final(membership.earlier_ending)
+    folders = runs_in_progress(membership.folder) if finished and config.stream.address == AUTO else []
+    return folders[0] if len(folders) == 1 else None
+
+
 def _producer(options: argparse.Namespace, overrides: list[str]) -> int:
     _prepare_restarts(options)
     config = _load(config_path(options), overrides).config
+    if config_path(options).suffix == ".toml" and (folder := _renumbered_folder(config)):
+        overrides = [*overrides, f"--run.dir={folder}"]
+        config = _load(config_path(options), overrides).config
     with _logging(options.name, "producer", config):
         if options.restarts:
             from gvm_stream.runner.launch import keep_running

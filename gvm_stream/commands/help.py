@@ -7,8 +7,8 @@ import textwrap
 
 WIDTH = 79
 JOINS = (
-    "It connects to the allocator at stream.address, and waits up to stream.progress_s seconds for an answer. The "
-    "three commands may start in any order, with the same configuration."
+    "It connects to the allocator of run.dir, or at stream.address, and waits up to stream.progress_s seconds for an "
+    "answer. The three commands may start in any order, with the same configuration."
 )
 ROLES = {
     "run": "Train a model on this machine. This starts the allocator, the learner and the producers, restarts those "

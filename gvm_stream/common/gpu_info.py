@@ -36,15 +36,9 @@ class Gpu(NamedTuple):
 
 def visible_gpus() -> list[Gpu]:
     """Return the GPUs that processes started here would see, or an empty list without NVIDIA's driver."""
-    fields = "index,uuid,name,memory.total,compute_cap,memory.used"
-    query = ("nvidia-smi", f"--query-gpu={fields}", "--format=csv,noheader,nounits")
-    try:
-        answer = subprocess.run(query, capture_output=True, text=True, check=True, timeout=60).stdout
-    except (OSError, subprocess.SubprocessError):
-        return []
     found = {}
-    for line in answer.splitlines():
-        match [part.strip() for part in line.split(",")]:
+    for row in _listed():
+        match row:
             case [index, uuid, name, mebibytes, *rest] if mebibytes.isdigit():  # with MIG, a GPU has no memory itself
                 capability = [float(one) for one in rest[:1] if one.replace(".", "", 1).isdigit()]
                 used = sum(int(one) << 20 for one in rest[1:] if one.isdigit())
@@ -53,6 +47,21 @@ def visible_gpus() -> list[Gpu]:
     visible = os.environ.get("CUDA_VISIBLE_DEVICES")
     wanted = list(found) if visible is None else [part.strip() for part in visible.split(",")]
     return list(dict.fromkeys(found[name] for name in wanted if name in found))
+
+
+def gpu_uuids() -> dict[str, str]:
+    """Return the UUID of each GPU, by its number."""
+    return {row[0]: row[1] for row in _listed() if len(row) > 1}
+
+
+def _listed() -> list[list[str]]:
+    fields = "index,uuid,name,memory.total,compute_cap,memory.used"
+    query = ("nvidia-smi", f"--query-gpu={fields}", "--format=csv,noheader,nounits")
+    try:
+        answer = subprocess.run(query, capture_output=True, text=True, check=True, timeout=60).stdout
+    except (OSError, subprocess.SubprocessError):
+        return []
+    return [[part.strip() for part in line.split(",")] for line in answer.splitlines()]
 
 
 def check_driver() -> None:

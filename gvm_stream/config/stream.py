@@ -10,11 +10,16 @@ from gvm_stream.config.section import Section
 
 REPORT_BYTES = 4 << 20
 """Size of its payloads at which a message takes no further rollouts."""
+AUTO = "auto"
+USUAL_ADDRESS = "tcp://127.0.0.1:5710"
+"""Where an allocator with the address `AUTO` listens too, if the port is free."""
 
 
 class StreamSection(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    address: str = "tcp://127.0.0.1:5710"
-    """Address at which the allocator listens and to which the other processes connect, tcp://HOST:PORT."""
+    address: str = AUTO
+    """Address at which the allocator listens and to which the other processes connect, tcp://HOST:PORT. With `auto`,
+    the processes on one machine find each other by their `run.dir`, and the allocator also listens on port 5710 of
+    loopback, or else on a free one."""
     weights_address: str = ""
     """Address at which the learner serves its weights to producers on hosts that do not see its files, tcp://HOST:PORT.
     Empty: the learner does not serve them."""

@@ -8,7 +8,7 @@ import shutil
 import signal
 import sys
 from collections.abc import Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -28,7 +28,7 @@ from gvm_stream.broker.resume.allowed_changes import (
     resume_notices,
     unfinished_notice,
 )
-from gvm_stream.common.files import INPUTS, numbered_folders, require_access, write_atomically
+from gvm_stream.common.files import numbered_folders, require_access, write_atomically
 from gvm_stream.common.processes import timeline
 from gvm_stream.common.user_code import require_variables, with_secrets
 from gvm_stream.config import Config, StreamSection
@@ -38,9 +38,10 @@ from gvm_stream.config.file import Resolved, written
 from gvm_stream.config.judges import api_key
 from gvm_stream.config.origins import Origins
 from gvm_stream.config.rules.rewards import runs_programs
+from gvm_stream.config.stream import AUTO
 from gvm_stream.config.verifier import service_token
 from gvm_stream.config.wording import COMMAND_LINE, Wording
-from gvm_stream.errors import ConfigError, DataError, StreamError, plain
+from gvm_stream.errors import DataError, StreamError, plain
 from gvm_stream.forks.run_imports import server_for
 from gvm_stream.learner.checkpoints.retention import limit_is_given, retention_notice
 from gvm_stream.models.files import require_model
@@ -52,11 +53,15 @@ from gvm_stream.runner.gpus.placement import (
     Placement,
     described,
     openmp_environment,
-    place,
     visible_gpus,
 )
+from gvm_stream.runner.gpus.reservations import reserved
 from gvm_stream.runner.preflight import preflight
+from gvm_stream.runner.run_folder import NO_RUN, new_folder, resumed_folder
 from gvm_stream.runner.supervisor import Supervisor
+from gvm_stream.stream.protocol.keys import load_pair
+from gvm_stream.stream.protocol.local_address import has_allocator
+from gvm_stream.stream.protocol.own_keys import keys_folder
 from gvm_stream.stream.protocol.sockets import bind_router
 from gvm_stream.stream.report.trace import write_trace
 from gvm_stream.stream.sizing.weights_folder import delete_published
@@ -85,20 +90,25 @@ def run(
     """Run all processes in `run.dir`, or continue the run in `resume`. Return the exit status: 0 if the run finished,
     130 if it was interrupted. Raise GvmStreamError if it failed, or if it cannot continue as `config` says; nothing has
     changed in `resume` then. A second signal ends this process, or only the run if it is `embedded` in a program."""
-    if resume and (done := already_done(config, resume)):
-        sys.stdout.write(f"{done}\n")
-        return 0
-    require_variables(config)
-    with _fork_server(config):  # it imports while the run is checked
-        start = check_run(config, resume)
-        sys.stdout.write("" if resume else _unfinished_run(config))
+    with ExitStack() as stack:
+        if resume and (done := already_done(config, stack.enter_context(resumed_folder(resume)))):
+            sys.stdout.write(f"{done}\n")
+            return 0
+        require_variables(config)
+        stack.enter_context(_fork_server(config))  # it imports while the run is checked
+        changes = check_run(config, resume)
+        notice = "" if resume else _unfinished_run(config)
+        folder = resume or stack.enter_context(new_folder(Path(config.run.dir)))
+        config = msgspec.structs.replace(config, run=msgspec.structs.replace(config.run, dir=str(folder)))
+        start = Start(changes, stack.enter_context(placed(config, resume)))
+        sys.stdout.write(notice)
         return supervise(config, start, resume=resume, plain=plain, embedded=embedded, extra=extra, origins=origins)
 
 
 def _unfinished_run(config: Config) -> str:
     """Return a notice about the newest unfinished run that could continue with `config`, or an empty string."""
     for folder in reversed(numbered_folders(Path(config.run.dir))):
-        before = read_config(folder / "config.json")
+        before = None if has_allocator(folder) else read_config(folder / "config.json")
         same = before and before.run.recipe == config.run.recipe and not fixed_changes(before, config)
         with suppress(StreamError, OSError):
             if same and (notice := unfinished_notice(folder, f"`{COMMAND_LINE.resume(folder)}`")):
@@ -119,17 +129,22 @@ def already_done(config: Config, folder: Path) -> str:
     return done_notice(config, folder)
 
 
-def check_run(config: Config, resume: Path | None, *, decided: bool = False) -> Start:
-    """Raise GvmStreamError if the run is refused. No file changes. A configuration that has just been `decided`, as by
-    `init`, has passed `preflight`."""
+def check_run(config: Config, resume: Path | None, *, decided: bool = False) -> list[str]:
+    """Return the keys that change on a resume. Raise GvmStreamError if the run is refused. No file changes. A
+    configuration that has just been `decided`, as by `init`, has passed `preflight`."""
     changes = check_resume(config, resume, with_learner=True) if resume else []
     _check_secrets(config, new=not resume)
     if not decided:
         preflight(config)
         require_model(config.model.source)
-    check_address(config.stream)
+    _check_address(config.stream)
     if runs_programs(config):
         require_sandbox()
+    return changes
+
+
+def placed(config: Config, resume: Path | None) -> AbstractContextManager[dict[str, Placement]]:
+    """Hold the places of the processes on this machine's GPUs. Raise ConfigError if they do not fit."""
     uses_gpus = config.producer.engine == "vllm" or {config.learner.device, config.producer.device} != {"cpu"}
     gpus = visible_gpus() if uses_gpus else []
     if not gpus and config.learner.device != "cpu" and has_local_engines(config):
@@ -137,7 +152,7 @@ def check_run(config: Config, resume: Path | None, *, decided: bool = False) -> 
             "nvidia-smi lists no whole GPU (MIG or ROCm?), so devices and memory are neither divided nor checked: name "
             "them in learner.device and producer.device, and give a vLLM that shares one a gpu_memory_utilization"
         )
-    return Start(changes, place(config, gpus, ["learner.lora_rank"] if resume else ()))
+    return reserved(config, gpus, ["learner.lora_rank"] if resume else ())
 
 
 def _check_secrets(config: Config, *, new: bool) -> None:
@@ -164,12 +179,10 @@ def supervise(
     notes: Sequence[str] = (),
     vllm_server: str = "",
 ) -> int:
-    """Do the work of `run`, after `check_run`. The `notes` of a call are appended to its log. Producers with
-    vLLM are forks of `vllm_server`."""
+    """Do the work of `run`, after `check_run`, in a `run.dir` that the caller holds. The `notes` of a call are
+    appended to its log. Producers with vLLM are forks of `vllm_server`."""
     changes, placements = start
-    folder = resume or free_folder(Path(config.run.dir))
-    existed = folder.exists()
-    config = msgspec.structs.replace(config, run=msgspec.structs.replace(config.run, dir=str(folder)))
+    folder = Path(config.run.dir)
     # On a resume, this file becomes config.json only after the allocator has checked that the run can continue with it.
     settings = folder / ("resumed.json" if resume else "config.json")
     write_atomically(settings, written(config))
@@ -218,7 +231,7 @@ def supervise(
         error = DataError if supervisor.exit_status == DataError.exit_status else StreamError
         refused = error is DataError  # the same configuration would be refused again
         if refused and not resume and not (folder / SPOOL).exists():
-            _clear(folder, whole=not existed)
+            _clear(folder)
         begun = config.stream.spool and (folder / SPOOL).parent.exists() and not refused
         raise error(f"{problem}; {recovery_advice(config, folder, wording)}" if begun else problem)
     report = json.loads(report_path.read_text())
@@ -248,35 +261,25 @@ def _append_notes(path: Path, notes: Sequence[str]) -> None:
         log.warning("%s cannot be written: %s", path, error.strerror)
 
 
-def _clear(folder: Path, *, whole: bool) -> None:
+def _clear(folder: Path) -> None:
     """Remove what a new run has written before its data were refused, so that the corrected one gets the folder."""
-    for path in [folder] if whole else [path for path in folder.iterdir() if path.name != INPUTS]:
+    for path in [path for path in folder.iterdir() if path.name not in NO_RUN]:
         if path.is_dir():
             shutil.rmtree(path, ignore_errors=True)
         else:
             path.unlink()
 
 
-def check_address(stream: StreamSection) -> None:
+def _check_address(stream: StreamSection) -> None:
     """Raise the error that the allocator would raise if it cannot listen on its address, before anything is written or
     started. Otherwise the other processes could join another run that listens there before the allocator notices that
     its port is in use."""
+    if stream.address == AUTO:
+        if keys := keys_folder(stream):
+            load_pair(keys, "allocator")
+        return
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     try:
         bind_router(context, stream.address, "stream.address", stream=stream, server="allocator").close()
     finally:
         context.term()
-
-
-def free_folder(wanted: Path) -> Path:
-    """Return `wanted`, or the first of wanted-2, wanted-3, ... that does not hold a run."""
-    wanted = wanted if wanted.name else wanted.absolute()
-    for number in range(1, 10_000):
-        folder = wanted if number == 1 else wanted.with_name(f"{wanted.name}-{number}")
-        try:
-            taken = folder.exists() and any(path.name != INPUTS for path in folder.iterdir())
-        except OSError as error:
-            raise ConfigError(f'run.dir = "{folder}" cannot be used as a folder: {error.strerror}') from error
-        if not taken:
-            return folder
-    raise ConfigError(f'run.dir = "{wanted}": there are 10,000 runs beside it; choose another folder')

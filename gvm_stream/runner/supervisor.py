@@ -34,6 +34,7 @@ from gvm_stream.runner.gpus.placement import (
     visible_gpus,
 )
 from gvm_stream.stream.protocol.link import open_link
+from gvm_stream.stream.protocol.local_address import located
 from gvm_stream.tasks.data.progress import follow_progress
 from gvm_stream.tasks.environments.notices import NoticeFile
 
@@ -202,10 +203,9 @@ class Supervisor:
                 self._progress.note(plain(line))
 
     async def _show_progress(self) -> None:
+        stream = located(self._config.stream, self._folder)
         try:
-            async with open_link(
-                self._config.stream, role="observer", name="run", shared_config={}, timeout_s=math.inf
-            ) as link:
+            async with open_link(stream, role="observer", name="run", shared_config={}, timeout_s=math.inf) as link:
                 self._advise()
                 due, timed = 0, False
                 while True:

@@ -185,7 +185,7 @@ def test_own_keys_are_named_and_may_not_do_for_other_hosts(address: str, result:
 
 def test_doing_without_keys_is_warned_of() -> None:
     finding = network.keys(StreamSection(allow_plaintext=True))
-    assert (finding.result, "anyone who reaches tcp://127.0.0.1:5710" in finding.found) == ("warn", True)
+    assert (finding.result, "anyone who reaches this machine" in finding.found) == ("warn", True)
 
 
 def test_a_hub_out_of_reach_is_not_asked_again(monkeypatch: pytest.MonkeyPatch) -> None:

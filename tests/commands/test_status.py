@@ -224,7 +224,7 @@ def test_sparklines_scale_to_what_they_show_and_leave_gaps() -> None:
 
 
 def test_the_allocator_is_found_by_configuration_or_address_with_overrides() -> None:
-    assert stream_of(None, None, []).address == StreamSection().address
+    assert stream_of(None, None, []).address == "tcp://127.0.0.1:5710"
     found = stream_of(None, "tcp://h:1", ["--stream.silence_s=99"])
     assert (found.address, found.silence_s) == ("tcp://h:1", 99)
     assert stream_of(CONFIG, None, ["--stream.address=tcp://h:2"]).address == "tcp://h:2"

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import re
+import uuid
 from contextlib import ExitStack, contextmanager
 from unittest.mock import patch
 
@@ -42,8 +43,9 @@ PAGE = ROOT / "docs" / "compatibility.md"
 
 def environment(folder, *gpus):
     """Return the variables with which a process finds these GPUs."""
+    machine = uuid.uuid5(uuid.NAMESPACE_URL, str(folder)).hex  # runs of other tests reserve other GPUs
     lines = "".join(
-        f"{n}, GPU-{n}, {gpu.name}, {gpu.memory >> 20}, {gpu.capability}, {gpu.used >> 20}\\n"
+        f"{n}, GPU-{machine}-{n}, {gpu.name}, {gpu.memory >> 20}, {gpu.capability}, {gpu.used >> 20}\\n"
         for n, gpu in enumerate(gpus)
     )
     (folder / "nvidia-smi").write_text(f"#!/bin/sh\nprintf '{lines}'\n")

@@ -10,7 +10,7 @@ from gvm_stream.config import Config
 from gvm_stream.errors import ConfigError, ModelError
 from gvm_stream.runner.display.terminal import size
 from gvm_stream.runner.gpus.placement import described, names_of, place, shortage, visible_gpus
-from gvm_stream.stream.protocol.sockets import is_loopback, parse_address
+from gvm_stream.stream.protocol.sockets import on_one_machine
 from gvm_stream.stream.sizing.memory_needs import (
     Shape,
     cache_bytes,
@@ -36,8 +36,7 @@ def memory(config: Config) -> Finding:
         need = needs(config, shape)
     except ModelError:
         return Finding("warn", "not known: the model cannot be loaded", "see the model")
-    host, _ = parse_address(config.stream.address, "stream.address")
-    too_small: Literal["fail", "warn"] = "fail" if is_loopback(host) else "warn"
+    too_small: Literal["fail", "warn"] = "fail" if on_one_machine(config.stream) else "warn"
     if not config.learner.device.startswith("cuda"):
         free = available_memory()
         found = f"{need}; {size(free)} of memory are available"

@@ -10,6 +10,7 @@ from urllib.request import Request, urlopen
 
 from gvm_stream.commands.doctor.finding import Finding
 from gvm_stream.config import MetricsSection, StreamSection
+from gvm_stream.config.stream import AUTO
 from gvm_stream.errors import ConfigError
 from gvm_stream.models.files import hub_cache_problem
 from gvm_stream.stream.protocol.keys import MEMBERS, fingerprint, load_entries, load_pair, secret_path
@@ -21,6 +22,8 @@ TIMEOUT_S = 2.0
 
 def address(key: str, value: str) -> Finding:
     """Check the address tcp://HOST:PORT of the configuration's `key`. Raise ConfigError if it is malformed."""
+    if (key, value) == ("stream.address", AUTO):
+        return Finding("ok", f'{key} = "{value}": the processes on this machine find each other by run.dir')
     host, port = parse_address(value, key)
     name = f'{key} = "{value}"'
     try:
@@ -77,7 +80,8 @@ def keys(stream: StreamSection) -> Finding:
     """Check the keys on this host, and whether they are on the list of keys that may join."""
     try:
         if (folder := keys_folder(stream)) is None:
-            found = f"none, with stream.allow_plaintext = true: anyone who reaches {stream.address} can join"
+            place = "this machine's loopback" if stream.address == AUTO else stream.address
+            found = f"none, with stream.allow_plaintext = true: anyone who reaches {place} can join"
             return Finding("warn", found, "leave that key out; for other hosts, gvm-stream keys create DIR")
         entries = load_entries(folder)
         pairs = {role: load_pair(folder, role) for role in MEMBERS if secret_path(folder, role).exists()}
@@ -106,7 +110,7 @@ def _own_keys(stream: StreamSection, whose: str) -> Finding:
     beyond = [
         f'{key} = "{value}"'
         for key, value in addresses.items()
-        if value and not is_loopback(parse_address(value, key)[0])
+        if value not in ("", AUTO) and not is_loopback(parse_address(value, key)[0])
     ]
     if not beyond:
         return Finding("ok", f"{whose}: no other user can join")

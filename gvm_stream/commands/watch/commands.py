@@ -12,7 +12,7 @@ from gvm_stream.errors import ConfigError, StreamError, plain
 from gvm_stream.runner.display.report.file import REPORT, SETTINGS
 
 if TYPE_CHECKING:
-    from gvm_stream.config import StreamSection
+    from gvm_stream.config import Config, StreamSection
 
 
 def add_status_command(parser: argparse.ArgumentParser) -> None:
@@ -95,12 +95,14 @@ def _allocator_of(options: argparse.Namespace, folder: Path | None, overrides: l
     """Return how to reach the allocator, and the name that its run must have, if that is known."""
     from gvm_stream.commands.watch.directory import settings_file
     from gvm_stream.config.file import load_config
+    from gvm_stream.config.stream import AUTO
+    from gvm_stream.stream.protocol.local_address import located
 
     if folder is None:
         return stream_of(options.run or options.config, options.address, overrides), ""
     settings = settings_file(folder)
     config = load_config(settings if os.path.exists(settings) else folder, overrides)
-    return config.stream, Path(config.run.dir).name
+    return located(config.stream, folder), "" if config.stream.address == AUTO else Path(config.run.dir).name
 
 
 def _show_result(folder: Path, *, as_json: bool) -> int:
@@ -124,14 +126,27 @@ def stream_of(config: Path | None, address: str | None, overrides: list[str]) ->
     together."""
     from gvm_stream.config.file import load_config, parse_config
     from gvm_stream.config.overrides import apply_override
+    from gvm_stream.config.stream import USUAL_ADDRESS
 
     if config is not None and address is not None:
         raise ConfigError("give either --config FILE or --address tcp://HOST:PORT, not both")
     if config is not None:
-        return load_config(config, overrides).stream
+        return _stream_of_file(load_config(config, overrides))
     raw: dict[str, Any] = {"model": {"path": "none"}, "data": {"train": "none"}}  # a configuration must have these keys
-    if address is not None:
-        raw["stream"] = {"address": address}
+    raw["stream"] = {"address": USUAL_ADDRESS if address is None else address}
     for override in overrides:
         apply_override(raw, override)
     return parse_config(raw, "the command line").stream
+
+
+def _stream_of_file(config: Config) -> StreamSection:
+    """Return how to reach the run that was started from a file, whose folder may have got a number. Raise ConfigError
+    if several are in progress."""
+    from gvm_stream.config.stream import AUTO
+    from gvm_stream.stream.protocol.local_address import located, runs_in_progress
+
+    folders = runs_in_progress(Path(config.run.dir)) if config.stream.address == AUTO else []
+    if len(folders) > 1:
+        listed = " and ".join(map(str, folders))
+        raise ConfigError(f"{listed} are in progress; expected one of these in place of the file")
+    return located(config.stream, folders[0] if folders else config.run.dir)

@@ -21,6 +21,7 @@ from gvm_stream.models.vision.image_ids import possible_ids
 from gvm_stream.models.vision.processor import PromptImages
 from gvm_stream.stream.protocol.codec import decode_to_peer, encode
 from gvm_stream.stream.protocol.handshake import HandshakeWatch
+from gvm_stream.stream.protocol.local_address import located
 from gvm_stream.stream.protocol.messages import ImageChunk, ImageRequest, Refused, Role
 from gvm_stream.stream.protocol.sockets import open_dealer
 from gvm_stream.tasks.images.store import IMAGES, ImageStore
@@ -68,7 +69,7 @@ def stop_fetching() -> None:
 
 class ImageFetcher:
     def __init__(self, config: Config, role: Role) -> None:
-        self._stream, self._role, self._run = config.stream, role, Path(config.run.dir)
+        self._stream, self._role, self._run = located(config.stream, config.run.dir), role, Path(config.run.dir)
         self._store, self._lock = ImageStore(self._run / IMAGES), threading.Lock()
         self._confirmed: set[int] = set()
         """Images known to be those of this run. Another run may have left another file with the same id."""

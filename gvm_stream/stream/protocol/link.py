@@ -19,6 +19,7 @@ from gvm_stream.errors import RefusedError, StreamError, WireError
 from gvm_stream.stream.metrics.health import PATIENCE_S
 from gvm_stream.stream.protocol.codec import decode_to_peer, encode
 from gvm_stream.stream.protocol.handshake import HandshakeWatch
+from gvm_stream.stream.protocol.local_address import located
 from gvm_stream.stream.protocol.membership import Membership
 from gvm_stream.stream.protocol.messages import (
     PROTOCOL,
@@ -185,6 +186,7 @@ async def open_link(
 ) -> AsyncIterator[Link]:
     """Connect to the allocator. Raise StreamError if it does not answer within `timeout_s` or refuses this process.
     With a `membership`, only the allocator of that run admits it, and RunOver is raised if that run has ended."""
+    stream = located(stream, membership.folder) if membership else stream
     epoch, run = new_epoch(), membership.identity() if membership else None
     hello = Hello(
         protocol=PROTOCOL, role=role, name=name, epoch=epoch, agreed=shared_config, checkpoints=checkpoints, run=run

@@ -87,6 +87,10 @@ class Membership:
         self.earlier_ending = self._ending()
         """How the run had ended before this process began. It may be about to be resumed."""
 
+    @property
+    def folder(self) -> Path:
+        return self._folder
+
     def identity(self) -> RunIdentity:
         stored = _read_id(self._folder / RUN_ID)
         if self._role == "learner" and not stored and checkpoint_folders(self._folder / "checkpoints"):

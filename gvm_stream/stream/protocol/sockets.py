@@ -13,15 +13,17 @@ from __future__ import annotations
 import ipaddress
 import random
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import zmq
 
 from gvm_stream.config import StreamSection
+from gvm_stream.config.stream import AUTO, USUAL_ADDRESS
 from gvm_stream.errors import ConfigError, StreamError
 from gvm_stream.stream.protocol.handshake import HandshakeFailure, HandshakeWatch
 from gvm_stream.stream.protocol.keys import Server, fingerprint, load_pair, secret_path, server_key
+from gvm_stream.stream.protocol.local_address import HAS_ABSTRACT_SOCKETS, FolderAddress, endpoint_of
 from gvm_stream.stream.protocol.messages import Role
 from gvm_stream.stream.protocol.own_keys import keys_folder
 
@@ -72,6 +74,19 @@ def is_loopback(host: str) -> bool:
     return (mapped or address).is_loopback
 
 
+def on_one_machine(stream: StreamSection) -> bool:
+    """Return whether only processes of this machine can reach the allocator. Raise as `parse_address` does."""
+    return stream.address == AUTO or is_loopback(parse_address(stream.address, "stream.address")[0])
+
+
+def _endpoint(address: str, key: str) -> str:
+    """Return an address as ZeroMQ names it. Raise as `parse_address` does."""
+    if isinstance(address, FolderAddress):
+        return endpoint_of(address)
+    parse_address(address, key)
+    return address
+
+
 def bind_router(
     context: zmq.Context[zmq.Socket[bytes]], address: str, key: str, *, stream: StreamSection, server: Server
 ) -> zmq.Socket[bytes]:
@@ -80,7 +95,7 @@ def bind_router(
     With keys, no client gets through unless a ZAP handler answers in this context: see `zap.listening`. Raise
     ConfigError if the address is malformed or the keys cannot be used, and StreamError if it cannot be bound.
     """
-    parse_address(address, key)
+    endpoint = _endpoint(address, key)
     folder = keys_folder(stream)
     secret = load_pair(folder, server).secret if folder else None
     socket = _socket(context, zmq.ROUTER, stream)
@@ -94,15 +109,33 @@ def bind_router(
         socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)
     try:
         # A name may resolve to an IPv6 address first, and "*" listens to both kinds.
-        socket.bind(address.replace("://0.0.0.0:", "://*:"))
+        socket.bind(endpoint.replace("://0.0.0.0:", "://*:"))
     except zmq.ZMQError as error:
         socket.close()
+        if error.errno == zmq.EADDRINUSE and isinstance(address, FolderAddress):
+            raise StreamError(f"the run in {address} has an allocator already; expected another run.dir") from error
         if error.errno == zmq.EADDRINUSE:
             raise StreamError(
                 f'{key} = "{address}" is in use: another run (or another program) listens there; choose a free port'
             ) from error
         raise StreamError(f'{key} = "{address}" cannot be bound: {error.strerror}') from error
     return socket
+
+
+def bind_further(socket: zmq.Socket[bytes], address: str, folder: Path) -> str:
+    """Let an allocator that listens on `address` be reached in the other way too: by its `folder` or by a port. Return
+    its address tcp://HOST:PORT."""
+    if not isinstance(address, FolderAddress):
+        if HAS_ABSTRACT_SOCKETS:
+            with suppress(zmq.ZMQError):  # a container that shares the network may have a run at the same path
+                socket.bind(endpoint_of(folder))
+        return address
+    socket.setsockopt(zmq.IPV6, 0)
+    try:
+        socket.bind(USUAL_ADDRESS)
+    except zmq.ZMQError:
+        socket.bind("tcp://127.0.0.1:*")
+    return socket.getsockopt_string(zmq.LAST_ENDPOINT)
 
 
 def connect_dealer(
@@ -119,7 +152,7 @@ def connect_dealer(
 
     Raise ConfigError if the address is malformed or the keys cannot be used.
     """
-    parse_address(address, key)
+    endpoint = _endpoint(address, key)
     folder = keys_folder(stream)
     pair = load_pair(folder, role) if folder else None
     servers_key = server_key(folder, server) if folder else b""
@@ -136,7 +169,7 @@ def connect_dealer(
     refusal_s = min(stream.silence_s, OBSERVER_REFUSAL_S) if role == "observer" else stream.silence_s
     watch = HandshakeWatch(socket, _explanation(f"the {server} at {address}", key, folder, role), refusal_s)
     try:
-        socket.connect(address)
+        socket.connect(endpoint)
     except zmq.ZMQError as error:
         watch.close()
         socket.close()

@@ -47,6 +47,11 @@ class ZmqSocket:
         self._leader: trio.CancelScope | None = None
         self._wanted = 0  # events that the waiting tasks need
 
+    @property
+    def raw(self) -> zmq.Socket[bytes]:
+        """The plain socket, for its options and addresses. Messages must go through the methods of this class."""
+        return self._socket
+
     async def recv(self) -> Frames:
         return (await self.recv_batch(1))[0]
 

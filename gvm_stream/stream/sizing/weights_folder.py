@@ -9,7 +9,6 @@ import tempfile
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
-from urllib.parse import urlsplit
 
 import psutil
 import xxhash
@@ -17,7 +16,7 @@ import xxhash
 from gvm_stream.common.processes.system import available_memory
 from gvm_stream.config import Config
 from gvm_stream.errors import ConfigError, ModelError
-from gvm_stream.stream.protocol.sockets import is_loopback
+from gvm_stream.stream.protocol.sockets import on_one_machine
 from gvm_stream.stream.sizing.disk_needs import folder_bytes, published_bytes
 from gvm_stream.stream.sizing.memory_needs import Shape, shape_of, trained_parameters
 from gvm_stream.stream.weights.shared_folder import SharedFolder, delete_unless_held, folders_like, is_held, shared_path
@@ -151,7 +150,7 @@ def in_shared_memory(config: Config, shape: Shape, host: SharedMemory) -> bool:
 
 def engines_reach_host(config: Config) -> bool:
     """Return whether all engines can get a file that only the learner's host has. A server may run anywhere."""
-    one_host = is_loopback(urlsplit(config.stream.address).hostname or "") and config.producer.engine != "vllm-server"
+    one_host = on_one_machine(config.stream) and config.producer.engine != "vllm-server"
     return one_host or bool(config.stream.weights_address)
 
 
