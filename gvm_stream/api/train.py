@@ -33,6 +33,8 @@ from gvm_stream.config.wording import PYTHON_CALL
 from gvm_stream.dependencies.unmatched import hidden_meanwhile
 from gvm_stream.errors import ConfigError, DataError, GvmStreamError
 from gvm_stream.forks.run_imports import server_for, vllm_server_for
+from gvm_stream.models.files import forget_hub_models
+from gvm_stream.models.hub import asking_anew, check_hub_for
 from gvm_stream.runner.display.progress import ExtraOutput
 from gvm_stream.runner.gpus.placement import openmp_for
 from gvm_stream.runner.named_checkpoint import require_continuation
@@ -227,11 +229,12 @@ def train(
     keys |= {} if agent is None else {"agent": agent}
     arguments = Arguments(model, data, reward, eval_data, recipe, asked, resume, config, args, peft_config, keys)
     extra = ExtraOutput(show_prints, show_completions)
-    for forget in (forget_functions, forget_models, shape_of.cache_clear):  # the user may have corrected files
-        forget()
+    for forget in (forget_functions, forget_models, forget_hub_models, shape_of.cache_clear):
+        forget()  # the user may have corrected files
     if torch := sys.modules.get("torch"):
         torch.cuda.empty_cache()  # or the memory of deleted models would count as used
-    with hidden_meanwhile(), _noting_releases(), ExitStack() as held:
+    with hidden_meanwhile(), _noting_releases(), asking_anew(), ExitStack() as held:
+        check_hub_for(model, data, eval_data)
         with staging_folder(Path(output_dir).absolute()) as staging:
             given = translate(arguments, staging)
             wanted = Path(given.output_dir or OUTPUT_DIR).absolute()

@@ -217,10 +217,13 @@ def split_overrides(arguments: Sequence[str]) -> tuple[list[str], list[str]]:
 
 def _load(path: Path, overrides: list[str], *, joins: bool = False) -> Resolved:
     from gvm_stream.config.file import resolve_config, resolve_joining
+    from gvm_stream.config.sources import named_sources
+    from gvm_stream.models.hub import check_hub_for
 
     resolved = (resolve_joining if joins else resolve_config)(path, overrides)
     for source in filter(None, (resolved.config.model.path, resolved.config.learner.teacher)):
         require_access(Path(source))
+    check_hub_for(*named_sources(resolved.config))
     return resolved
 
 

@@ -26,6 +26,9 @@ def _init(options: argparse.Namespace, overrides: list[str]) -> int:
     out: Path = options.out
     if os.path.exists(out):
         raise ConfigError(f"{out} exists and is not overwritten; give another name with --out")
+    from gvm_stream.models.hub import check_hub_for
+
+    check_hub_for(options.model, options.data)
     from gvm_stream.config.overrides import Overrides
     from gvm_stream.runner.setup.decisions import decide
 

@@ -16,6 +16,7 @@ from typing import Any
 
 from gvm_stream.common.files import with_own_inputs
 from gvm_stream.errors import ConfigError, ModelError
+from gvm_stream.models.hub import is_hub_name, is_silent, not_cached, why_offline
 
 ADAPTER = "adapter_config.json"
 """File by which an adapter is recognised."""
@@ -48,6 +49,7 @@ def _from_hub(source: str, download: bool) -> Path:
     from huggingface_hub.utils.tqdm import disable_progress_bars
 
     disable_progress_bars()
+    download = download and is_hub_name(source) and not why_offline()
     name, revision = split_revision(source)
     files: dict[str, Any] = {"allow_patterns": SMALL, "ignore_patterns": ["*/*", "*.index.json"]}
     with suppress(Exception):  # the hub client and its HTTP library have no common error class
@@ -59,11 +61,38 @@ def _from_hub(source: str, download: bool) -> Path:
     return Path(source)
 
 
+def forget_hub_models() -> None:
+    _from_hub.cache_clear()
+
+
+def require_cached(source: str, key: str = "model.path", *, weights: bool = False, starting: bool = False) -> None:
+    """If only the cache can be used, raise ModelError unless it has the model, and perhaps all `weights` that it needs.
+    A `starting` command gets ConfigError if the user has chosen to be offline, since no restart helps then."""
+    if is_hub_name(source) and why_offline():
+        folder, error = small_files(source), ConfigError if starting and not is_silent() else ModelError
+        if not any((folder / name).is_file() for name in ("config.json", ADAPTER)):
+            raise error(not_cached(f"{key} = {source!r} is no folder, and is not", *split_revision(source)))
+        if weights and not _has_weights(source):
+            raise error(not_cached(f"the weights of {key} = {source!r} are not", *split_revision(source)))
+    if weights and is_adapter(source) and (base := base_of(source)) != source:
+        require_cached(base, f"the base model of {key}", weights=True, starting=starting)
+
+
+def _has_weights(source: str) -> bool:
+    folder = small_files(source)
+    for name in ("model.safetensors", "pytorch_model.bin", "adapter_model.safetensors", "adapter_model.bin"):
+        files = set(read_settings(source, f"{name}.index.json").get("weight_map", {}).values()) or {name}
+        if all((folder / file).is_file() for file in files):
+            return True
+    return False
+
+
 def require_model(source: str) -> None:
-    """Raise ConfigError if there is no such model. A hub that cannot be reached passes, since a restart may help."""
+    """Raise ConfigError if there is no such model, and as `require_cached` does."""
     if any((small_files(source) / name).is_file() for name in ("config.json", ADAPTER)):
         return
-    if Path(source).exists() or _hub_lacks(source):
+    require_cached(source, starting=True)
+    if not is_hub_name(source) or _hub_lacks(source):
         raise ConfigError(
             f"model.path = {source!r} leads to no model; expected a folder with config.json or {ADAPTER}, or the name "
             "of a model that the hub lets you read"
@@ -71,7 +100,7 @@ def require_model(source: str) -> None:
 
 
 def _hub_lacks(source: str) -> bool:
-    from huggingface_hub import constants, get_hf_file_metadata, hf_hub_url
+    from huggingface_hub import get_hf_file_metadata, hf_hub_url
     from huggingface_hub.errors import HFValidationError
 
     name, revision = split_revision(source)
@@ -79,7 +108,7 @@ def _hub_lacks(source: str) -> bool:
         get_hf_file_metadata(hf_hub_url(name, "config.json", revision=revision))
     except Exception as error:  # as in `_from_hub`
         status = getattr(getattr(error, "response", None), "status_code", None)
-        return isinstance(error, HFValidationError) or status in (401, 403, 404) or constants.HF_HUB_OFFLINE
+        return isinstance(error, HFValidationError) or status in (401, 403, 404)
     return False
 
 
@@ -132,6 +161,9 @@ def base_of(source: str, *, download: bool = True) -> str:
         folder = small_files(base, download=download)
         if (folder / "config.json").is_file() and not (folder / ADAPTER).exists():
             return base
+        if download and is_hub_name(base) and why_offline() and not folder.is_dir():
+            what = f"{source!r} is an adapter, and base_model_name_or_path = {name!r} leads to no whole model here or"
+            raise ModelError(not_cached(what, *split_revision(base)))
     raise ModelError(
         f"{source!r} is an adapter, and base_model_name_or_path = {name!r} in its {ADAPTER} leads to no whole model; "
         "expected the folder or hub name of the model that it was trained on"

@@ -22,13 +22,14 @@ from transformers.modeling_layers import GradientCheckpointingLayer
 from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING, MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING
 
 from gvm_stream.errors import ModelError
-from gvm_stream.models.files import base_of, split_revision
+from gvm_stream.models.files import base_of, require_cached, split_revision
 from gvm_stream.models.quantization import bitsandbytes_arguments, stored_quantization
 from gvm_stream.models.quantized_layers import compute_in
 
 
 def model_config(source: str) -> PreTrainedConfig:
     """Return the configuration of the whole model at `source`."""
+    require_cached(source, "the model")
     name, revision = split_revision(base_of(source))
     config: PreTrainedConfig = AutoConfig.from_pretrained(name, revision=revision)
     return config
@@ -47,6 +48,7 @@ def load_base(
 
     With a `quantization`, or from a 4-bit checkpoint, the model has 4-bit layers and is loaded straight onto `device`.
     Any other model is in main memory."""
+    require_cached(source, "the model", weights=weights is None)
     config = model_config(source)
     options: dict[str, Any] = {}
     if weights is not None:

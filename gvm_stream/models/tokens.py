@@ -9,7 +9,14 @@ from typing import TYPE_CHECKING, Any
 from gvm_stream.common.files import decode_text
 from gvm_stream.dependencies.unmatched import hide_unmatched
 from gvm_stream.errors import ConfigError, ModelError
-from gvm_stream.models.files import holder_of, hub_cache_problem, read_settings, small_files, split_revision
+from gvm_stream.models.files import (
+    holder_of,
+    hub_cache_problem,
+    read_settings,
+    require_cached,
+    small_files,
+    split_revision,
+)
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -25,6 +32,8 @@ def load_tokenizer(
 ) -> PreTrainedTokenizerBase:
     """Load the tokenizer of a model, with `data.chat_template` in place of its own if that is given. `key` is the
     configuration key that names the model, for the error message."""
+    if download:
+        require_cached(model_path, key)
     hide_unmatched()
     from transformers import AutoTokenizer
 

@@ -38,13 +38,15 @@ from gvm_stream.config.file import Resolved, written
 from gvm_stream.config.judges import api_key
 from gvm_stream.config.origins import Origins
 from gvm_stream.config.rules.rewards import runs_programs
+from gvm_stream.config.sources import reward_models
 from gvm_stream.config.stream import AUTO
 from gvm_stream.config.verifier import service_token
 from gvm_stream.config.wording import COMMAND_LINE, Wording
 from gvm_stream.errors import DataError, StreamError, plain
 from gvm_stream.forks.run_imports import server_for
 from gvm_stream.learner.checkpoints.retention import limit_is_given, retention_notice
-from gvm_stream.models.files import require_model
+from gvm_stream.methods import models_of
+from gvm_stream.models.files import require_cached, require_model
 from gvm_stream.runner.display.progress import NO_EXTRA, ExtraOutput, Progress
 from gvm_stream.runner.forecast import forecast
 from gvm_stream.runner.gpus.assignment import has_local_engines
@@ -134,6 +136,7 @@ def check_run(config: Config, resume: Path | None, *, decided: bool = False) -> 
     configuration that has just been `decided`, as by `init`, has passed `preflight`."""
     changes = check_resume(config, resume, with_learner=True) if resume else []
     _check_secrets(config, new=not resume)
+    _require_cached_models(config, weights=not resume)
     if not decided:
         preflight(config)
         require_model(config.model.source)
@@ -153,6 +156,14 @@ def placed(config: Config, resume: Path | None) -> AbstractContextManager[dict[s
             "them in learner.device and producer.device, and give a vLLM that shares one a gpu_memory_utilization"
         )
     return reserved(config, gpus, ["learner.lora_rank"] if resume else ())
+
+
+def _require_cached_models(config: Config, *, weights: bool) -> None:
+    """Without the hub, raise GvmStreamError unless the cache has all models of the run."""
+    for key, source in models_of(config).items():
+        require_cached(source, key, weights=weights, starting=True)
+    for source in reward_models(config):
+        require_cached(source, "verifier.reward_model.paths", weights=True, starting=True)
 
 
 def _check_secrets(config: Config, *, new: bool) -> None:

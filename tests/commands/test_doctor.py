@@ -18,6 +18,7 @@ from gvm_stream.commands.doctor import content, engines, machine, memory, networ
 from gvm_stream.config import Config, MetricsSection, ProducerSection, StreamSection
 from gvm_stream.config.file import load_config
 from gvm_stream.errors import ConfigError
+from gvm_stream.models.hub import asking_anew
 from gvm_stream.runner.gpus import placement
 from gvm_stream.runner.gpus.placement import Gpu
 from gvm_stream.stream.protocol.keys import create_keys, fingerprint, load_pair
@@ -193,8 +194,10 @@ def test_a_hub_out_of_reach_is_not_asked_again(monkeypatch: pytest.MonkeyPatch) 
 
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
     monkeypatch.setattr(constants, "ENDPOINT", f"http://{free_address().removeprefix('tcp://')}")
-    assert network.hub().result == "warn"
-    assert constants.HF_HUB_OFFLINE
+    with asking_anew():
+        assert network.hub().result == "warn"
+        assert constants.HF_HUB_OFFLINE
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
     assert "HF_HUB_OFFLINE is set" in network.hub().found
 
 

@@ -39,8 +39,10 @@ def checks(config: Config | None) -> Mapping[str, Check]:
     """Return all checks by name. Without a configuration, these are only the checks of the machine."""
     from gvm_stream.commands.doctor import content, engines, machine, memory, network, reward, trial
     from gvm_stream.config.rules.rewards import runs_programs
+    from gvm_stream.config.sources import named_sources
     from gvm_stream.config.verifier import used_kinds
     from gvm_stream.methods import models_of
+    from gvm_stream.models.hub import is_hub_name
 
     devices = (config.learner.device, config.producer.device) if config else ()
     needs_sandbox = config is not None and (runs_programs(config) or bool(config.data.verifier_column))
@@ -56,8 +58,8 @@ def checks(config: Config | None) -> Mapping[str, Check]:
         return _with_trial(table, trial.example)
     stream, run = config.stream, config.run
     threads = config.learner.threads + run.producers * config.producer.threads
-    if content.uses_hub(config):
-        table["hub"] = network.hub  # before model and data, whose libraries must not be imported yet
+    if any(map(is_hub_name, named_sources(config))):
+        table["hub"] = network.hub
     table |= {
         "processors": lambda: machine.processors(threads),
         "allocator": lambda: network.address("stream.address", stream.address),

@@ -35,14 +35,6 @@ OVERLAPS = ("duplicate", "heldout_in_train")
 """Problems of rows that need no warning, because another row has their prompt."""
 
 
-def uses_hub(config: Config) -> bool:
-    """Return whether the model or the data is given by a hub name instead of a folder."""
-    named = [source.data for source in prompt_sources(config.data, "train")]
-    return not Path(config.model.path).is_dir() or any(
-        data.source == "hub" and not Path(data.train).is_dir() for data in named
-    )
-
-
 def model(path: str, key: str = "model.path") -> Finding:
     """Check the configuration, the tokenizer and the weight files of a model, without loading the weights."""
     try:

@@ -5,14 +5,13 @@ from __future__ import annotations
 
 import errno
 import socket
-from urllib.error import HTTPError
-from urllib.request import Request, urlopen
 
 from gvm_stream.commands.doctor.finding import Finding
 from gvm_stream.config import MetricsSection, StreamSection
 from gvm_stream.config.stream import AUTO
 from gvm_stream.errors import ConfigError
 from gvm_stream.models.files import hub_cache_problem
+from gvm_stream.models.hub import is_silent, why_offline
 from gvm_stream.stream.protocol.keys import MEMBERS, fingerprint, load_entries, load_pair, secret_path
 from gvm_stream.stream.protocol.own_keys import keys_folder
 from gvm_stream.stream.protocol.sockets import is_loopback, parse_address
@@ -119,23 +118,12 @@ def _own_keys(stream: StreamSection, whose: str) -> Finding:
 
 
 def hub() -> Finding:
-    """Check whether the Hugging Face hub answers, through a proxy if the environment names one. If it does not, this
-    process uses only the cache, as with HF_HUB_OFFLINE=1. Otherwise every library would retry for a minute.
-
-    Call this function before transformers and datasets are imported.
-    """
+    """Check whether the Hugging Face hub answers. If not, the later checks use only the cache, as a run does."""
     from huggingface_hub import constants
 
-    if constants.HF_HUB_OFFLINE:
-        return Finding("ok", "HF_HUB_OFFLINE is set: model and data come from this host's cache")
-    try:
-        urlopen(Request(constants.ENDPOINT, method="HEAD"), timeout=TIMEOUT_S).close()
-    except HTTPError:
-        pass  # an HTTP error is an answer, too
-    except OSError as error:
-        constants.HF_HUB_OFFLINE = True
-        found = f"{constants.ENDPOINT} does not answer ({error}): only what is in this host's cache can be used"
-        return Finding("warn", found, "download model and data before, and set HF_HUB_OFFLINE=1 for the run")
+    if reason := why_offline():
+        found = f"{reason}: model and data come from this host's cache"
+        return Finding("warn", found, "see docs/start.md#without-a-network") if is_silent() else Finding("ok", found)
     if problem := hub_cache_problem():
         return Finding("warn", problem, "only what is in it already can be used")
     return Finding("ok", f"{constants.ENDPOINT} answers")

@@ -91,9 +91,6 @@ def trial(config: Config) -> Finding:
 def _run(settings: Path, small: str, *, vllm: bool) -> TrialResult | Finding:
     """Start both processes at once, since their imports take most of the time unless a fork server runs. The learner's
     reads what the producer's writes."""
-    from huggingface_hub import constants
-
-    offline = {"HF_HUB_OFFLINE": "1"} if constants.HF_HUB_OFFLINE else {}  # as the check of the hub may have set it
     deadline = time.monotonic() + TIMEOUT_S
     with ExitStack() as stack:
         started: list[tuple[str, Started, Attempts, IO[bytes]]] = []
@@ -104,7 +101,7 @@ def _run(settings: Path, small: str, *, vllm: bool) -> TrialResult | Finding:
             for role, streams in (("producer", (nothing.fileno(), writing)), ("learner", (reading, result.fileno()))):
                 attempts = stack.enter_context(watch_attempts(settings.parent))
                 log: IO[bytes] = stack.enter_context(TemporaryFile())
-                variables = os.environ | offline | attempts.environment
+                variables = os.environ | attempts.environment
                 if vllm and role == "producer":
                     variables[VARIABLE] = off(NOT_WITH_VLLM)
                 process = start_module(STEPS_MODULE, [role, str(settings), small], (*streams, log.fileno()), variables)

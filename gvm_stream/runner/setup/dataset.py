@@ -15,6 +15,7 @@ from gvm_stream.config.data import FILES, TABLES
 from gvm_stream.errors import ConfigError, DataError
 from gvm_stream.runner.setup.columns import ANSWERS, PROMPTS, ROWS, any_rows, find_column
 from gvm_stream.runner.setup.draft import Draft
+from gvm_stream.tasks.cached_datasets import cached_splits
 from gvm_stream.tasks.data.columns import as_text, listed
 from gvm_stream.tasks.data.csv_and_excel import sheet_names
 from gvm_stream.tasks.data.limits import first_rows
@@ -75,9 +76,12 @@ def _decide_splits(draft: Draft, data: str) -> None:
 
 
 def _hub_splits(draft: Draft, data: str) -> list[str]:
+    section = draft.config().data
+    if cached := cached_splits(data, section.name, section.revision, draft.wording.data(data)):
+        return list(cached)
     from datasets import get_dataset_config_names, get_dataset_default_config_name, get_dataset_split_names
 
-    revision = draft.config().data.revision or None
+    revision = section.revision or None
     try:
         if not draft.config().data.name:
             names = get_dataset_config_names(data, revision=revision)
