@@ -11,6 +11,7 @@ from typing import Any
 from gvm_stream.config import Config, step_budget
 from gvm_stream.config.dotted_keys import defaults, nested
 from gvm_stream.config.file import parse_config, values_for_all_hosts
+from gvm_stream.config.recipes import PLAIN
 from gvm_stream.errors import ConfigError
 
 GROUP_SIZE = 4
@@ -23,7 +24,7 @@ def control_keys(config: Config) -> dict[str, Any]:
     reset = [key for key in defaults() if key.startswith("allocation.") and key not in SHARED]
     reset += [f"data.{key}" for key in config.data.feature_keys]  # only estimates of pass rates read these
     reset += ["learner.advantage_options", "learner.energies"]
-    return {key: defaults()[key] for key in reset} | {
+    return {key: PLAIN.get(key, defaults()[key]) for key in reset} | {
         "run.recipe": "",
         "allocation.policy": "uniform",
         "allocation.rollouts_per_prompt": GROUP_SIZE,

@@ -20,6 +20,7 @@ from gvm_stream.broker.stopping.budgets import trained_tokens
 from gvm_stream.commands.compare.curves import LearningCurve
 from gvm_stream.common.files import INPUTS
 from gvm_stream.config.dotted_keys import defaults, dotted
+from gvm_stream.config.migrate import completed
 from gvm_stream.errors import DataError
 from gvm_stream.runner.display.report.file import DAMAGED, REPORT, RunNotEnded, load_report, report_file
 from gvm_stream.stream.protocol.membership import is_open
@@ -204,7 +205,7 @@ def _read(path: Path, name: str) -> ComparedRun:
         "reward_code": report.get("reward_code", ""),
         "checksums": report.get("checksums", {}),
         "evaluations": report["history"].get("evaluations"),
-        "config": {**defaults(), **_without_own_folder(dotted(report["config"])), **_fitted(report)},
+        "config": {**defaults(), **_without_own_folder(dotted(completed(report["config"]))), **_fitted(report)},
     }
     try:
         run = msgspec.convert(given, ComparedRun)

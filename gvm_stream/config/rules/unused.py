@@ -12,6 +12,7 @@ from gvm_stream.config.allocator_settings import allocator_settings, capabilitie
 from gvm_stream.config.data import prompt_sources
 from gvm_stream.config.dotted_keys import defaults, implied_keys, values_of
 from gvm_stream.config.printing import toml_value
+from gvm_stream.config.recipes import PLAIN
 from gvm_stream.config.rules.rewards import named_kinds
 from gvm_stream.config.verifier import ANSWER_KINDS, VERIFIER_KINDS, used_kinds
 
@@ -26,7 +27,7 @@ def unused_keys(config: Config) -> Iterator[str]:
     """Yield a sentence about each key without effect that has neither its default nor the value of its recipe."""
     values = values_of(config)
     values |= {f"learner.loss_options.{name}": value for name, value in config.learner.loss_options.items()}
-    usual, implied = defaults(), implied_keys(values)
+    usual, implied = {**defaults(), **PLAIN}, implied_keys(values)
     rows = [row for rows in (_data, _verifier, _allocation, _learner, _processes) for row in rows(config) if row[1]]
     for key, value in values.items():
         reasons = [why for keys, _, why in rows if any(fnmatchcase(key, one) for one in keys.split())]
