@@ -89,13 +89,6 @@ def test_a_sandbox_that_fails_is_unscorable(monkeypatch: pytest.MonkeyPatch, tmp
     assert isinstance(verify_code(DOUBLE, "print(1)", LIMITS), VerdictUnscorable)
 
 
-def test_the_limits_are_for_all_tests_of_a_program_together() -> None:
-    gold = json.dumps({"tests": [{"stdin": "", "stdout": ""}] * 20})
-    rule = failure("import time; time.sleep(0.2)", gold, CodeSection(wall_s=1.0))
-    assert "out of time" in rule
-    assert "test 1 of" not in rule
-
-
 def test_a_program_ends_with_the_process_that_judges_it() -> None:
     async def main() -> None:
         section = VerifierSection(kind="code", timeout_s=1.0, code=CodeSection(wall_s=1000.0, cpu_s=1000.0))

@@ -172,8 +172,8 @@ def _decide_reward_and_lengths(
         else:
             form = decide_verifier(draft, tokenizer, prompts, tiny=tiny)
         survey = decide_lengths(draft, tokenizer, prompts, form)
-    if "code" in used_kinds(reader) or survey.max_tests:
-        decide_limits(draft, survey.max_tests)
+    if "code" in used_kinds(reader) or survey.max_tests or survey.max_calls:
+        decide_limits(draft, survey.max_tests, survey.max_calls)
     return prompts, survey
 
 

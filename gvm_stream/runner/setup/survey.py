@@ -61,8 +61,8 @@ class Survey:
         """The rows that sum up other rows."""
         self.answer_tokens = 0
         """Length of the longest gold answer."""
-        self.max_tests = 0
-        """Largest number of tests of a programming task."""
+        self.max_tests = self.max_calls = 0
+        """Largest number of tests of a programming task: on standard input, and as calls."""
         self.conflicts = 0
         """Number of prompts that a set has several times, with gold answers that differ for the verifier."""
         self.conflicting_rows = self.repeated_rows = 0
@@ -175,7 +175,8 @@ class Survey:
             self.max_prompt_tokens = self._limit_for(tokens)
         if code:
             gold = read_tests(prompt.answer)
-            self.max_tests = max(self.max_tests, len(gold.tests or gold.calls))
+            self.max_tests = max(self.max_tests, len(gold.tests))
+            self.max_calls = max(self.max_calls, len(gold.calls))
         elif self._answers and _max_tokens(answer := prompt.answer[:MAX_ANSWER_CHARACTERS]) > self.answer_tokens:
             self.answer_tokens = max(self.answer_tokens, self._tokens(answer))
 

@@ -34,6 +34,8 @@ FIRST = {
 OPTIONS = re.compile(r"\bA\b.*\bB\b", re.DOTALL | re.IGNORECASE)
 START_S = 0.02
 """Time that the sandbox may need around a test on a busy machine, in seconds."""
+TEST_S, MAX_TESTS_S = 1.5, 60.0
+"""Seconds for which a verdict waits for each test on standard input, and for all of them."""
 
 
 class AnswerForm(NamedTuple):
@@ -208,16 +210,16 @@ def _is_tests(value: object) -> bool:
     return False
 
 
-def decide_limits(draft: Draft, max_tests: int) -> None:
-    """Decide on the time and memory of a program that has up to `max_tests` tests."""
+def decide_limits(draft: Draft, max_tests: int, max_calls: int) -> None:
+    """Decide on the time and memory of a program that has up to `max_tests` runs, or `max_calls` calls in one run."""
     limits = VerifierSection().code
-    if max_tests and "verifier.timeout_s" not in draft:
+    if max_calls and "verifier.timeout_s" not in draft:
         draft.decide(
-            "verifier.code.cpu_s", min(30.0, limits.cpu_s + max_tests // 5), f"for up to {max_tests:,} tests together"
+            "verifier.code.cpu_s", min(30.0, limits.cpu_s + max_calls // 5), f"for up to {max_calls:,} calls together"
         )
         draft.decide("verifier.code.wall_s", 2 * float(str(draft.given("verifier.code.cpu_s"))), "twice the CPU time")
+    if (max_tests or max_calls) and "verifier.timeout_s" not in draft:
         draft.decide("verifier.code.memory_mib", 1024, "programs for contests ask for large stacks")
     wall_s = float(str(draft.given("verifier.code.wall_s") or limits.wall_s))
-    draft.decide(
-        "verifier.timeout_s", math.ceil(wall_s + 5 + max_tests * START_S), "the program's time and the sandbox's"
-    )
+    tests_s = min(max_tests * TEST_S, MAX_TESTS_S) + max_tests * START_S
+    draft.decide("verifier.timeout_s", math.ceil(wall_s + 5 + tests_s), "the program's time and the sandbox's")

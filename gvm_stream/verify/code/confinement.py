@@ -71,11 +71,11 @@ def under_landlock() -> Confinement:
 def _tried(confinement: Confinement) -> Confinement:
     """Return the confinement. Raise SandboxError or OSError if it does not work."""
     memory = CodeSection().memory_mib << 20
-    limits = {"wall_s": START_S, "cpu_s": START_S, "memory": memory, "file_size": 1 << 10}
+    limits = {"wall_s": START_S, "cpu_s": START_S, "memory": memory, "output": 1 << 10}
     with TemporaryDirectory(prefix="gvm-stream-code-") as folder, open(os.devnull, "r+b") as nothing:
         Path(folder, "scratch").mkdir()
         with closing(JailProcess(Path(folder), confinement)) as jail:
-            status, *_ = jail.ask({"program": os.devnull, "modules": (), **limits}, [nothing.fileno()] * 3, START_S)
+            status, _ = jail.run({"program": os.devnull, "modules": (), **limits}, [nothing.fileno()] * 3, START_S)
     if status:
         raise SandboxError(f"an empty program ended with status {status}")
     return confinement

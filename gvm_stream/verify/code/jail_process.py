@@ -8,7 +8,7 @@ import os
 import socket
 import subprocess
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import IO, Literal, NamedTuple
 
@@ -20,8 +20,8 @@ from gvm_stream.verify.code.visible import libraries, readable_paths
 
 JAIL = Path(__file__).resolve().with_name("jail")
 START = "import sys; sys.path.append(sys.argv.pop()); from jail.supervisor import main; sys.path.pop(); main()"
-GRACE_S = 5.0
-"""Time that the supervisor may take beyond the time of the program, in seconds."""
+STOP_S = 5.0
+"""Time that the supervisor may take to end, in seconds."""
 SHOWN = 500
 """Largest number of characters of program, output and error that a verdict contains."""
 
@@ -67,21 +67,28 @@ class JailProcess:
             )
             self._files = files.pop_all()
 
-    def ask(self, request: dict[str, object], files: list[int], timeout: float) -> tuple[int, str, float, float]:
+    def run(self, request: dict[str, object], files: list[int], timeout: float | None = None) -> tuple[int, str]:
+        """Return the exit status of a program, and the limit at which it was stopped, if any."""
+        status, stopped = ast.literal_eval(self._ask(request, files, timeout))
+        return status, stopped
+
+    def import_confined(self, statements: str) -> bool:
+        """Have import statements run for all later programs. Return whether they have succeeded."""
+        return self._ask({"imports": statements}, [], None) == "True"
+
+    def _ask(self, request: dict[str, object], files: list[int], timeout: float | None) -> str:
         self._control.settimeout(timeout)
-        try:
+        with suppress(ConnectionError):
             socket.send_fds(self._control, [marshal.dumps(request)], files)
-            status, stopped, cpu_s, wall_s = ast.literal_eval(self._control.recv(4096).decode())
-        except (ConnectionError, SyntaxError):
-            status = self._process.wait()
-            raise SandboxError(failure(status, content(self._errors)) or "its supervisor has ended") from None
-        return status, stopped, cpu_s, wall_s
+            if answer := self._control.recv(4096):
+                return answer.decode()
+        raise SandboxError(failure(self._process.wait(), content(self._errors)) or "its supervisor has ended")
 
     def close(self) -> None:
         self._control.shutdown(socket.SHUT_RDWR)
         self._files.close()
         try:
-            self._process.wait(GRACE_S)
+            self._process.wait(STOP_S)
         except subprocess.TimeoutExpired:
             self._process.kill()
             self._process.wait()

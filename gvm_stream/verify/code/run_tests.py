@@ -20,7 +20,7 @@ from gvm_stream.verify.code.extract import extract_program
 from gvm_stream.verify.code.gold import CodeGold, read_tests
 from gvm_stream.verify.code.jail import runner
 from gvm_stream.verify.code.jail_process import SHOWN, SandboxError
-from gvm_stream.verify.code.sandbox import ProgramExit, Sandbox, common_imports, open_sandbox
+from gvm_stream.verify.code.sandbox import ProgramExit, Sandbox, common_imports, library_imports, open_sandbox
 from gvm_stream.verify.code.suite import read_suite
 from gvm_stream.verify.code.syntax import Definition, Import, bound_names, is_stub, starter_statements
 from gvm_stream.verify.verdict import Verdict, VerdictScored, VerdictUnscorable
@@ -48,7 +48,8 @@ _shared: ContextVar[Sandbox | None] = ContextVar("sandbox", default=None)
 def verify_code(gold: str, response: str, settings: CodeSection) -> Verdict:
     """Return reward 1 if the program in the response passes all tests, otherwise 0.
 
-    `settings` limits one program over all of its tests. If the sandbox fails, the response is unscorable.
+    `settings` limits each run of the program: one test on standard input, or all other tests together.
+    If the sandbox fails, the response is unscorable.
     """
     try:
         task = JudgeTask(read_tests(gold))
@@ -83,7 +84,6 @@ def readable_gold(gold: str) -> str:
     require_sandbox()
     try:
         with shared_sandbox(CodeSection()) as sandbox:
-            sandbox.reset_time()
             return task.problem(sandbox)
     except (OSError, SandboxError) as error:
         return f"the tests cannot be tried, because the sandbox failed: {error}"
@@ -155,10 +155,12 @@ class JudgeTask:
         if self.gold.tests:
             return self._run_cases(program, sandbox)
         if self._suite is None:
-            return self._run_calls(sandbox)
+            return self._run_calls(program, sandbox)
         token = secrets.token_bytes(16)  # only a run that reached the end prints it
         tolerance = min(sandbox.settings.tolerance, ROUNDING)
-        ended = self._run_job(sandbox, [self._setup], token=token, tolerance=tolerance, **self._suite._asdict())
+        ended = self._run_job(
+            program, sandbox, [self._setup], token=token, tolerance=tolerance, **self._suite._asdict()
+        )
         failure = ended.failure or ("" if ended.stdout == token else "the program ended before its tests")
         return failure, self.gold.asserts
 
@@ -171,13 +173,17 @@ class JudgeTask:
             if ended.failure or not same_output(got, case.stdout, sandbox.settings.tolerance, floats=floats):
                 failure = ended.failure or f"printed {got[:SHOWN]!r}"
                 return f"test {number} of {len(cases)} failed: {failure}", case.stdout
+            if number == 1 and len(cases) > 2 and (imports := library_imports(program)):
+                sandbox.import_ahead(imports)
         return "", ""
 
-    def _run_calls(self, sandbox: Sandbox) -> tuple[str, str]:
+    def _run_calls(self, program: str, sandbox: Sandbox) -> tuple[str, str]:
         """The expected results stay outside the sandbox."""
         gold, tolerance = self.gold, sandbox.settings.tolerance
         setup = [CALL_SETUP, self._setup]
-        ended = self._run_job(sandbox, setup, calls=json.dumps([call.args for call in gold.calls]), apps=gold.apps)
+        ended = self._run_job(
+            program, sandbox, setup, calls=json.dumps([call.args for call in gold.calls]), apps=gold.apps
+        )
         try:
             results = json.loads(ended.stdout)
         except (ValueError, RecursionError):
@@ -193,7 +199,7 @@ class JudgeTask:
                 return f"test {number} of {len(results)} failed: returned {got!r:.{SHOWN}}", repr(value)
         return "", ""
 
-    def _run_job(self, sandbox: Sandbox, setup: list[str], **job: object) -> ProgramExit:
+    def _run_job(self, program: str, sandbox: Sandbox, setup: list[str], **job: object) -> ProgramExit:
         job |= {"program": str(sandbox.folder / "program.py"), "setup": setup, "entry": self.gold.entry}
         how = runner.APART if job.get("apart") else runner.TOGETHER
-        return sandbox.run(None, how + marshal.dumps(job), common_imports(*setup, self.gold.asserts))
+        return sandbox.run(None, how + marshal.dumps(job), common_imports(program, *setup, self.gold.asserts))

@@ -3,10 +3,12 @@
 
 from __future__ import annotations
 
+import ast
 import re
+import sys
 import tempfile
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Self
 
@@ -15,7 +17,8 @@ import msgspec
 from gvm_stream.common.processes.system import memory_file
 from gvm_stream.config import CodeSection
 from gvm_stream.verify.code.confinement import confinement
-from gvm_stream.verify.code.jail_process import GRACE_S, JailProcess, content, failure
+from gvm_stream.verify.code.jail_process import JailProcess, SandboxError, content, failure
+from gvm_stream.verify.code.syntax import Import, packages, statements
 
 _IMPORT = re.compile(r"^(?:try: )?(?:import|from) .*", re.MULTILINE)
 _COMMON = re.compile(
@@ -32,14 +35,13 @@ class ProgramExit(msgspec.Struct, frozen=True):
 
 
 class Sandbox:
-    """Runs the programs in `folder`, one after the other. The time limits hold for all of them together. Within a
-    `with` block they share one supervisor, which makes them start much faster."""
+    """Runs the programs in `folder`, one after the other. The limits hold for each of them. Within a `with` block
+    they share one supervisor, which makes them start much faster."""
 
     def __init__(self, folder: Path, settings: CodeSection) -> None:
         self.folder, self.settings = folder.resolve(), settings
         self._supervisor: JailProcess | None = None
         self._keep = False
-        self.reset_time()
         (folder / "scratch").mkdir()
 
     def __enter__(self) -> Self:
@@ -50,43 +52,42 @@ class Sandbox:
         self._keep = False
         self._stop()
 
-    def reset_time(self) -> None:
-        """Give the programs that follow the full time again."""
-        self._cpu_s, self._wall_s = self.settings.cpu_s, self.settings.wall_s
+    def import_ahead(self, statements: str) -> None:
+        """Spare the programs that follow the time of these import statements. Call this only after a program has run
+        them within its limits, since none hold here."""
+        if self._supervisor:
+            with suppress(SandboxError):
+                if self._supervisor.import_confined(statements):
+                    return
+            self._stop()  # a module that is imported in part may not be importable again
 
     def run(self, name: str | None, stdin: str | bytes, modules: Sequence[str] = ()) -> ProgramExit:
         """Run a file, or without a name `jail/runner.py`. `modules` are imported before its time begins, and only once
         for all runs."""
-        if self._wall_s <= 0 or self._cpu_s <= 0:
-            return ProgramExit("out of time" if self._wall_s <= 0 else "out of CPU time", b"")
         size = self.settings.output_kib << 10
         request: dict[str, object] = {
             "program": name and str(self.folder / name),
             "modules": modules,
-            "wall_s": self._wall_s,
-            "cpu_s": self._cpu_s,
+            "wall_s": self.settings.wall_s,
+            "cpu_s": self.settings.cpu_s,
             "memory": self.settings.memory_mib << 20,
-            "file_size": size,
+            "output": size,
         }
         scratch = self.folder / "scratch"  # under Landlock, /dev/stdin opens no file that is elsewhere on a disk
         with memory_file(scratch) as given, memory_file(scratch) as output, memory_file(scratch) as errors:
             given.write(stdin.encode(errors="replace") if isinstance(stdin, str) else stdin)
             given.seek(0)
-            status, stopped, cpu_s, wall_s = self._ask(request, [file.fileno() for file in (given, output, errors)])
+            status, stopped = self._ask(request, [file.fileno() for file in (given, output, errors)])
             stdout, stderr = content(output), content(errors)
-        self._cpu_s -= cpu_s
-        self._wall_s -= wall_s
         flooded = max(len(stdout), len(stderr)) >= size
         return ProgramExit(stopped or ("too much output" if flooded else failure(status, stderr)), stdout)
 
-    def _ask(self, request: dict[str, object], files: list[int]) -> tuple[int, str, float, float]:
+    def _ask(self, request: dict[str, object], files: list[int]) -> tuple[int, str]:
         if self._supervisor is None:
             self._supervisor = JailProcess(self.folder, confinement())
         report = None
         try:
-            report = self._supervisor.ask(request, files, self._wall_s + GRACE_S)
-        except TimeoutError:  # a fork bomb may leave it no time to answer
-            return 1, "out of time", 0.0, self._wall_s
+            report = self._supervisor.run(request, files)
         finally:
             if report is None or not self._keep:
                 self._stop()
@@ -111,3 +112,14 @@ def open_sandbox(settings: CodeSection) -> Iterator[Sandbox]:
 def common_imports(*sources: str) -> list[str]:
     """Return the modules that are worth importing ahead of these programs."""
     return sorted({name for source in sources for line in _IMPORT.findall(source) for name in _COMMON.findall(line)})
+
+
+def library_imports(program: str) -> str:
+    """Return the statements that import installed packages at the start of a program, which every run has executed."""
+    imports = []
+    for node in statements(program):
+        if isinstance(node, Import):
+            imports += [ast.unparse(node)] if packages(node) - sys.stdlib_module_names else []
+        elif not (isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)):  # no docstring
+            break
+    return "\n".join(imports)

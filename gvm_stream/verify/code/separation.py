@@ -18,6 +18,7 @@ from gvm_stream.verify.code.syntax import (
     bound_names,
     imported_names,
     is_stub,
+    packages,
     used_names,
     walk,
 )
@@ -67,12 +68,15 @@ def separation(
     known = {*dir(builtins), *bound_names(*given), *modules}
     if entry or names - known:
         # A program must not bring its own `abs` or `sorted`, or its own version of a helper of the prompt.
-        unfinished = {node.name for node in given if isinstance(node, Definition) and _is_unfinished(node)}
-        replaceable = unfinished | {entry}.intersection(known)
+        definitions = [node for node in given if isinstance(node, Definition)]
+        replaceable = {node.name for node in definitions if _is_unfinished(node) or _has_state(node)}
+        replaceable |= {entry}.intersection(known)
     else:  # the task is to write one of them anew
         replaceable = names - modules
     records = [node for node in tests.body if isinstance(node, ast.ClassDef) and _is_record(node)]
-    imports = [node for node in tests.body if isinstance(node, Import) and not _packages(node) & {*PROGRAM_MODULES}]
+    if any(_has_state(record) and _shows_state(record, nodes) for record in records):
+        return None
+    imports = [node for node in tests.body if isinstance(node, Import) and not packages(node) & {*PROGRAM_MODULES}]
     classes = {node.name for node in (*given, *records) if isinstance(node, ast.ClassDef)}
     return Separation(
         replaceable=sorted(replaceable),
@@ -87,7 +91,7 @@ def _needs_program_interpreter(node: ast.AST, imported: set[str], names: set[str
         case ast.Import() | ast.ImportFrom():
             dotted = [getattr(node, "module", None) or "", *(alias.name for alias in node.names)]
             parts = {part for name in dotted for part in name.split(".")}
-            return not _packages(node) <= MODULES_APART or bool(parts & MEMBERS_TOGETHER)
+            return not packages(node) <= MODULES_APART or bool(parts & MEMBERS_TOGETHER)
         case ast.Attribute(ast.Name(owner), _, ast.Store()):  # it may replace a function of a module
             return owner in imported
         case ast.Attribute(attr=name):
@@ -101,12 +105,6 @@ def _needs_program_interpreter(node: ast.AST, imported: set[str], names: set[str
     return isinstance(node, ast.Await | ast.AsyncFor | ast.AsyncWith)
 
 
-def _packages(statement: Import) -> set[str]:
-    if isinstance(statement, ast.ImportFrom):
-        return {(statement.module or "").partition(".")[0]}
-    return {alias.name.partition(".")[0] for alias in statement.names}
-
-
 def _reads_state(given: list[ast.stmt], names: set[str]) -> bool:
     """Return whether the tests, or the helpers of the prompt, use a variable of it that the program may change."""
     variables = {name for node in walk(*given) if isinstance(node, ast.Global) for name in node.names}
@@ -114,6 +112,39 @@ def _reads_state(given: list[ast.stmt], names: set[str]) -> bool:
         if isinstance(statement, ast.Assign | ast.AnnAssign) and any(map(_may_be_mutable, walk(statement))):
             variables |= bound_names(statement)
     return bool(variables & (names | used_names(*given)))
+
+
+def _has_state(definition: Definition) -> bool:
+    """Return whether a class or a function holds values of its own, so that it must not exist twice."""
+    return any(map(_may_be_mutable, walk(*_defaults(definition)))) or bool(_class_variables(definition))
+
+
+def _shows_state(cls: ast.ClassDef, nodes: list[ast.AST]) -> bool:
+    """Return whether tests could tell two such classes apart. Its variables may be mere defaults for its instances."""
+    owners = {ast.unparse(node.value) for node in nodes if isinstance(node, ast.Attribute)}
+    return cls.name in owners or any(map(_may_be_mutable, walk(*_defaults(cls), *_class_variables(cls))))
+
+
+def _defaults(definition: Definition) -> list[ast.expr]:
+    signatures = [node for node in walk(definition) if isinstance(node, ast.arguments)]
+    return [value for each in signatures for value in (*each.defaults, *each.kw_defaults) if value]
+
+
+def _class_variables(definition: Definition) -> list[ast.expr]:
+    """Return their values. The members of an enum and the fields of a dataclass or a named tuple are not among them."""
+    if not isinstance(definition, ast.ClassDef) or any(
+        ast.unparse(base).endswith(("Enum", "Flag", "NamedTuple")) for base in definition.bases
+    ):
+        return []
+    values = []
+    for node in definition.body:
+        match node:
+            case ast.Assign([ast.Name(name), *_], value) if not name.startswith("__"):
+                values.append(value)
+            case ast.AnnAssign(_, annotation, ast.expr() as value):
+                if not definition.decorator_list or "ClassVar" in ast.unparse(annotation):
+                    values.append(value)
+    return values
 
 
 def _may_be_mutable(node: ast.AST) -> bool:

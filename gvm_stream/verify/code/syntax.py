@@ -56,6 +56,13 @@ def imported_names(nodes: list[ast.AST]) -> set[str]:
     return bound_names(*(node for node in nodes if isinstance(node, Import)))
 
 
+def packages(statement: Import) -> set[str]:
+    """Return the top-level packages from which a statement imports."""
+    if isinstance(statement, ast.ImportFrom):
+        return {(statement.module or "").partition(".")[0]}
+    return {alias.name.partition(".")[0] for alias in statement.names}
+
+
 def free_names(*trees: ast.AST) -> set[str]:
     """Return the names that have to come from elsewhere, built-in ones included."""
     return used_names(*trees) - bound_names(*trees)

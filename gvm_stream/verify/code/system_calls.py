@@ -17,7 +17,7 @@ from gvm_stream.verify.code.jail.kernel import PR_SET_DUMPABLE, PR_SET_PDEATHSIG
 
 HARMLESS = """
     read readv pread64 preadv preadv2 write writev pwrite64 pwritev pwritev2 lseek sendfile copy_file_range
-    close close_range dup dup2 dup3 pipe pipe2 eventfd2 memfd_create ftruncate fsync fdatasync flock fadvise64
+    close close_range dup dup2 dup3 pipe pipe2 eventfd2 ftruncate fsync fdatasync flock fadvise64
     stat lstat fstat newfstatat statx statfs fstatfs access faccessat faccessat2 readlink readlinkat getdents64
     getcwd chdir fchdir rmdir unlink unlinkat rename renameat renameat2 link linkat symlink symlinkat
     poll ppoll select pselect6 epoll_create1 epoll_ctl epoll_wait epoll_pwait

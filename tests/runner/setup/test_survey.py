@@ -120,7 +120,7 @@ def test_the_time_limit_is_that_of_the_task_with_the_most_tests(tmp_path, monkey
             "input_output": json.dumps({"inputs": ["1"] * tests, "outputs": ["1"] * tests}),
         }
 
-    assert decided(tmp_path, [*(task(n, 1) for n in range(40)), task(40, 500)]).verifier.code.cpu_s == 30
+    assert decided(tmp_path, [*(task(n, 1) for n in range(40)), task(40, 500)]).verifier.timeout_s == 83
 
 
 def test_a_given_column_is_found_in_upper_case(tmp_path):

@@ -139,7 +139,7 @@ def test_the_largest_tests_of_a_large_row_are_left_out_and_reported(tmp_path):
 @pytest.mark.parametrize("options", [[], ["--verifier.code.wall_s=100"], ["--verifier.kind=code"]])
 def test_a_verdict_has_time_for_the_program_and_for_starting_its_tests(tmp_path, options):
     verifier = configured(tmp_path, apps(inputs=["1"] * 500, outputs=["1"] * 500), options=options).verifier
-    assert verifier.timeout_s >= verifier.code.wall_s + 10 >= 70
+    assert verifier.timeout_s >= verifier.code.wall_s + 70
 
 
 def test_all_rows_are_checked_in_one_sandbox(tmp_path, monkeypatch):

@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from gvm_stream.verify.code.jail import namespaces
-from gvm_stream.verify.code.jail.usage import PROCESSES
+from gvm_stream.verify.code.jail.usage import THREADS
 from gvm_stream.verify.code.jail_process import Confinement
 from gvm_stream.verify.code.system_calls import compile_filter
 from tests.support.programs import PATIENT, cases, confine_by, failure
@@ -182,7 +182,7 @@ for children in range(1000):  # each keeps its id, since none is reaped
 print(children)
 """
     children = int(subprocess.check_output([sys.executable, "-c", script]))
-    assert PROCESSES <= children < namespaces.RESERVED_PIDS + PROCESSES
+    assert THREADS <= children < namespaces.RESERVED_PIDS + THREADS
 
 
 @pytest.mark.usefixtures("method")

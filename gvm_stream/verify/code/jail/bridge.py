@@ -1,8 +1,8 @@
 """Connects the process of the tests with that of the program, so that each can call the other's objects.
 
-Plain values are copied (`values.py`). Any other object stays where it is, and the other side gets a proxy for it
-(`proxies.py`). A message is a line of JSON. While a side waits for a reply, it answers the other's requests, so
-callbacks work.
+Plain values are copied (`values.py`), and every message says how the copies have changed (`copies.py`). Any other
+object stays where it is, and the other side gets a proxy for it (`proxies.py`). A message is a line of JSON. While a
+side waits for a reply, it answers the other's requests, so callbacks work.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import sys
 from types import CodeType, FrameType, ModuleType, TracebackType
 
 from . import proxies
+from .copies import Copies
 from .values import Packer, Unpacker
 
 TYPE_CHECKING = False
@@ -44,57 +45,65 @@ class Bridge:
         self._proxies: dict[int, Any] = {}
         self._handles: dict[int, int] = {}
         """The handle of each proxy, by its id."""
+        self._added: set[tuple[int, str]] = set()
+        """The attributes that the other side has added to objects of this one, each with the object's handle."""
         self._talking = _thread.RLock()
+        self._copies = Copies()
+        self._packer, self._unpacker = Packer(self, self._copies, tests=tests), Unpacker(self, self._copies)
+        self._unsettled = False
+        """Whether a side is in the middle of changing its copies. It may have to ask for the hash of a proxy then, and
+        such messages leave the other copies alone."""
 
     def serve(self, first: object) -> None:
         """Answer requests for ever. The handle 0 is that of `first`."""
         self._own[0] = first
-        self._await_reply(())
+        self._await_reply()
 
     def call_first(self, *arguments: object) -> Any:
-        return self._request("__call__", 0, arguments, ())
+        return self._request("__call__", 0, arguments, {})
+
+    def exchange_changes(self) -> None:
+        self._request("nothing", 0, (), {})
 
     def ask(self, operation: str, proxy: object, /, *arguments: object, **keywords: object) -> Any:
         """Have the other side apply an operation to the object behind a proxy."""
-        return self._request(operation, self._handles[id(proxy)], arguments, tuple(keywords.items()))
+        return self._request(operation, self._handles[id(proxy)], arguments, keywords)
 
-    def _request(self, operation: str, handle: int, arguments: object, keywords: object) -> Any:
+    def _request(self, operation: str, handle: int, arguments: tuple[object, ...], keywords: dict[str, object]) -> Any:
         with self._talking:
-            packer = Packer(self)
-            self._send("request", [operation, handle, packer.pack(arguments), packer.pack(keywords)], packer.table())
-            return self._await_reply(packer.mutables)
+            values = [self._packer.pack(value) for value in (*arguments, *keywords.values())]
+            self._send(["request", operation, handle, list(keywords), self._unsettled], values)
+            return self._await_reply()
 
-    def _await_reply(self, mutables: Any) -> Any:
+    def _await_reply(self) -> Any:
         while True:
-            kind, content, table = self._receive()
-            if kind == "request":
-                self._answer(content, table)
-                continue
-            value = Unpacker(self, table, mutables).unpack(content)
-            if kind == "raised":
-                raise value
-            return value
+            match self._receive():
+                case ["returned"], [value]:
+                    return value
+                case ["raised"], [error]:
+                    raise error
+                case ["request", operation, handle, keywords, unsettled], values:
+                    before, self._unsettled = self._unsettled, self._unsettled or unsettled
+                    self._send(*self._answer(operation, handle, keywords, values))
+                    self._unsettled = before
 
-    def _answer(self, request: Packed, given: list[Packed]) -> None:
-        operation, handle, arguments, keywords = request
-        unpacker = Unpacker(self, given)
+    def _answer(self, operation: str, handle: int, keywords: list[str], values: list[Any]) -> tuple[Packed, Packed]:
+        """Empties `values`, so that those which the operation has not kept can be forgotten."""
         try:
+            named = {name: values.pop() for name in reversed(keywords)}
             if self._tests:
-                proxies.require_public(operation, unpacker.unpack(arguments))
-            function = proxies.operation(operation)
-            result = function(self._own[handle], *unpacker.unpack(arguments), **dict(unpacker.unpack(keywords)))
-            kind = "returned"
+                proxies.require_public(operation, self._own[handle], values, self._added)
+            result = proxies.operation(operation)(self._own[handle], *values, **dict(reversed(named.items())))
         except BaseException as error:
-            kind, result = "raised", error
-        packer = Packer(self, unpacker.mutables)
-        content, table = packer.pack(result), packer.table()
-        for number, row in enumerate(given):
-            if table[number] == row:
-                table[number] = None
-        self._send(kind, content, table)
+            return ["raised"], [self._packer.pack(error)]
+        finally:
+            values.clear()
+        return ["returned"], [self._packer.pack(result)]
 
-    def _send(self, kind: str, content: Packed, table: list[Packed]) -> None:
-        line = _encode([kind, content, table, self._unannounced]).encode()
+    def _send(self, heading: Packed, values: list[Packed]) -> None:
+        news = self._packer.news([] if self._unsettled else self._copies.changed())
+        forgotten = [] if self._unsettled else self._copies.forget_unreachable()
+        line = _encode([heading, values, news, forgotten, self._unannounced]).encode()
         self._unannounced = []
         try:
             self._outgoing.write(line + b"\n")
@@ -102,15 +111,23 @@ class Bridge:
         except BrokenPipeError:
             self._ended()
 
-    def _receive(self) -> tuple[str, Packed, list[Packed]]:
+    def _receive(self) -> tuple[Packed, list[Any]]:
         line = self._incoming.readline()
         if not line.endswith(b"\n"):
             self._ended()
-        kind, content, table, classes = json.loads(line.decode())
+        heading, packed, news, forgotten, classes = json.loads(line.decode())
         for handle, name, bases, methods, resembles in classes:
             bases = tuple(map(self._unpack_class, bases))
             self._remember(handle, proxies.mirror(self, name, bases, methods, resembles))
-        return kind, content, table
+        before, self._unsettled = self._unsettled, True
+        try:
+            self._unpacker.apply(*news)
+            values = self._unpacker.unpack_all(packed)
+        finally:
+            self._unsettled = before
+        if forgotten:
+            self._copies.forget(forgotten)
+        return heading, values
 
     def owns(self, value: object) -> bool:
         """Return whether a value is of this side, and no proxy."""
@@ -125,21 +142,18 @@ class Bridge:
             raise ValueError(f"the class {name} is not shared")
         return self._scope[name]
 
-    def pack_object(self, value: object, packer: Packer) -> Packed:
+    def pack_object(self, value: object) -> Packed:
         """Pack what is no plain value."""
         if not self.owns(value):
             return ["yours", self._handles[id(value)]]
         if isinstance(value, type):
             return self._pack_class(value)
-        if isinstance(value, BaseException):
-            members = packer.pack((value.args, tuple(vars(value).items()), _text(value)))
-            return ["error", self._pack_class(type(value)), members]
         if self._tests and isinstance(value, INTERNALS):
             return None
         self._own[id(value)] = value
         return ["mine", id(value), self._announce(type(value))]
 
-    def unpack_object(self, packed: Packed, unpacker: Unpacker) -> object:
+    def unpack_object(self, packed: Packed) -> object:
         match packed:
             case ["mine", handle, cls]:
                 if handle not in self._proxies:
@@ -147,9 +161,15 @@ class Bridge:
                 return self._proxies[handle]
             case ["yours", handle]:
                 return self._own[handle]
-            case ["error", cls, members]:
-                return proxies.error(self._unpack_class(cls), *unpacker.unpack(members))
         return self._unpack_class(packed)
+
+    def pack_error(self, error: BaseException) -> Packed:
+        arguments = (error.message, error.exceptions) if isinstance(error, BaseExceptionGroup) else error.args
+        return self._pack_class(type(error)), self._packer.pack_all(arguments), _text(error)
+
+    def unpack_error(self, packed: Packed) -> object:
+        cls, arguments, text = packed
+        return proxies.error(self._unpack_class(cls), self._unpacker.unpack_all(arguments), text)
 
     def _pack_class(self, cls: type) -> Packed:
         if not self.owns(cls):

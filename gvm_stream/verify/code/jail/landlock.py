@@ -9,13 +9,19 @@ from __future__ import annotations
 import os
 
 from .kernel import SeccompFilter, drop_capabilities, enter_landlock, signal
-from .usage import all_processes, process_excess, scratch_excess
+from .usage import Usage, all_processes, scratch_excess
 
 
 class Landlock:
     def __init__(self, scratch: str, ruleset: int, system_calls: SeccompFilter) -> None:
         self._scratch, self._ruleset, self._system_calls = scratch, ruleset, system_calls
         drop_capabilities()
+
+    def prepare_to_start(self) -> None:
+        """Threads and processes can always be started."""
+
+    def confine_thread(self) -> None:
+        self.enter()
 
     def fork(self) -> int:
         return os.fork()
@@ -24,9 +30,9 @@ class Landlock:
         enter_landlock(self._ruleset)
         self._system_calls.load()
 
-    def excess(self, program: int, max_cpu_s: float) -> str:
+    def excess(self, program: int, usage: Usage) -> str:
         processes = [process for process in all_processes() if _group_of(process) == program]
-        return process_excess(processes, max_cpu_s) or scratch_excess(self._scratch)
+        return usage.excess(processes) or scratch_excess(self._scratch)
 
     def kill(self, program: int) -> None:
         os.killpg(program, signal.SIGKILL)

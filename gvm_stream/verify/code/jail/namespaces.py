@@ -7,7 +7,7 @@ import os
 import resource
 
 from .kernel import LIBC, PR_SET_PDEATHSIG, SeccompFilter, check, drop_capabilities, prctl, signal
-from .usage import PROCESSES, SCRATCH_FILES, SCRATCH_MIB, all_processes, process_excess
+from .usage import SCRATCH_FILES, SCRATCH_MIB, THREADS, Usage, all_processes
 
 CLONE_NEWNS, CLONE_NEWIPC, CLONE_NEWUSER, CLONE_NEWPID, CLONE_NEWNET = 0x20000, 1 << 27, 1 << 28, 1 << 29, 1 << 30
 MS_RDONLY, MS_NOSUID, MS_NODEV, MS_NOEXEC, MS_BIND, MS_REC, MS_PRIVATE = 1, 2, 4, 8, 0x1000, 0x4000, 0x40000
@@ -35,8 +35,15 @@ class Namespaces:
         self._own_processes = os.open("/proc/self/ns/pid", os.O_RDONLY)
         system_calls.load()  # programs inherit it, which saves a quarter of the time of a small test
 
+    def prepare_to_start(self) -> None:
+        """Leave the namespace of the last program, or the kernel makes neither a thread nor a second namespace."""
+        check(LIBC.setns(self._own_processes, CLONE_NEWPID), "setns")
+
+    def confine_thread(self) -> None:
+        drop_capabilities()
+
     def fork(self) -> int:
-        check(LIBC.setns(self._own_processes, CLONE_NEWPID), "setns")  # or the kernel makes no second one
+        self.prepare_to_start()
         check(LIBC.unshare(CLONE_NEWPID), "unshare")
         return os.fork()
 
@@ -47,11 +54,11 @@ class Namespaces:
         mount("tmpfs", self._scratch, MS_NOSUID | MS_NODEV, f"size={SCRATCH_MIB}m,nr_inodes={SCRATCH_FILES},mode=700")
         if self._own_shared_memory:  # multiprocessing keeps its locks there
             mount(self._scratch, SHARED_MEMORY, MS_BIND)
-        resource.setrlimit(resource.RLIMIT_NPROC, (PROCESSES, PROCESSES))
+        resource.setrlimit(resource.RLIMIT_NPROC, (THREADS, THREADS))
         drop_capabilities()
 
-    def excess(self, program: int, max_cpu_s: float) -> str:
-        return process_excess([process for process in all_processes() if process != 1], max_cpu_s)
+    def excess(self, program: int, usage: Usage) -> str:
+        return usage.excess([process for process in all_processes() if process != 1])
 
     def kill(self, program: int) -> None:
         os.kill(program, signal.SIGKILL)  # a namespace ends with its first process
@@ -78,7 +85,7 @@ def _limit_process_ids() -> None:
     if LINUX < (6, 14):  # pid_max is that of the whole machine
         return
     try:  # os.access cannot tell, since it ignores our capabilities in the namespace
-        write("/proc/sys/kernel/pid_max", str(RESERVED_PIDS + PROCESSES))
+        write("/proc/sys/kernel/pid_max", str(RESERVED_PIDS + THREADS))
     except OSError:  # a container may forbid it, and the supervisor still counts the processes
         return
 

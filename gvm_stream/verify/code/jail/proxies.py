@@ -15,7 +15,7 @@ import operator
 import sys
 import types
 
-from .values import IMMUTABLE, MUTABLE
+from .values import COPIED
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -57,12 +57,18 @@ def operation(name: str) -> Callable[..., Any]:
     return _NAMED[name]
 
 
-def require_public(name: str, arguments: tuple[Any, ...]) -> None:
-    """Raise AttributeError if an operation reaches for a private attribute, as `__globals__` is."""
-    if name in ("getattr", "setattr", "delattr"):
-        attribute = arguments[0]
-        if type(attribute) is not str or (attribute.startswith("_") and attribute not in ("__name__", "__doc__")):
-            raise AttributeError(attribute)
+def require_public(name: str, target: object, arguments: list[Any], added: set[tuple[int, str]]) -> None:
+    """Raise AttributeError if an operation reaches for a private attribute, as `__globals__` is. The program may have
+    private attributes of its own, which are noted in `added`."""
+    if name not in ("getattr", "setattr", "delattr"):
+        return
+    attribute = arguments[0]
+    if type(attribute) is not str:
+        raise AttributeError(attribute)
+    if name == "setattr" and not attribute.startswith("__") and not hasattr(target, attribute):
+        added.add((id(target), attribute))
+    if attribute.startswith("_") and attribute not in ("__name__", "__doc__") and (id(target), attribute) not in added:
+        raise AttributeError(attribute)
 
 
 def plain_value(value: Any) -> object:
@@ -90,6 +96,7 @@ _NAMED: dict[str, Callable[..., Any]] = {
     "setattr": setattr,
     "delattr": delattr,
     "plain": plain_value,
+    "nothing": lambda _: None,
 }
 
 
@@ -107,7 +114,7 @@ def is_standard(cls: object) -> bool:
     if found is not cls:
         return False
     kind = f"{cls.__module__}.{cls.__name__}"
-    return cls.__module__ == builtins.__name__ or issubclass(cls, BaseException) or kind in IMMUTABLE | MUTABLE
+    return cls.__module__ == builtins.__name__ or issubclass(cls, BaseException) or kind in COPIED
 
 
 def describe(cls: type) -> tuple[list[str], str]:
@@ -129,15 +136,14 @@ def mirror(bridge: Bridge, name: str, bases: tuple[Any, ...], methods: list[str]
     return Mirror(name, parents, {**members, "__slots__": (), "__bridge__": bridge})
 
 
-def error(cls: type, arguments: tuple[object, ...], attributes: tuple[tuple[str, object]], text: str) -> object:
-    """Return the copy of an exception."""
+def error(cls: type, arguments: list[object], text: str) -> object:
+    """Return the copy of an exception, as yet without its attributes."""
     if not issubclass(cls, BaseException):
         raise TypeError(f"{cls.__name__} is not an exception")
     copy = cls.__new__(cls, *arguments)
     with contextlib.suppress(Exception):  # some built-in ones keep their details outside their attributes
         cls.__init__(copy, *arguments)
-    copy.args = arguments
-    vars(copy).update(attributes, __text__=text)
+    vars(copy)["__text__"] = text
     return copy
 
 
@@ -196,6 +202,7 @@ class Mirror(type):
     __getitem__ = _passed_on("__getitem__")
     __getattr__ = _attribute
     __setattr__ = _passed_on("setattr")
+    __delattr__ = _passed_on("delattr")
 
 
 class Proxy:

@@ -19,6 +19,7 @@ import marshal
 import os
 import signal
 import sys
+import time
 from collections.abc import Iterable
 from types import ModuleType
 
@@ -140,6 +141,7 @@ def scope_apart(job: dict[str, Any], bridge: Bridge) -> tuple[dict[str, Any], ob
     module = new_module(job["program"])
     scope = vars(module)
     scope["__builtins__"] = ProgramNames(program)
+    exchange_changes_around_sleep(bridge)
     for source in (*job["setup"], *(f"import {name}" for name in apart["modules"])):
         exec(compile(source, "starter.py", "exec", dont_inherit=True), scope)
     for name in apart["replaceable"]:
@@ -154,6 +156,18 @@ def scope_apart(job: dict[str, Any], bridge: Bridge) -> tuple[dict[str, Any], ob
     scope["__getattr__"] = imported
     bridge.share(apart["shared"], scope)
     return scope, entry
+
+
+def exchange_changes_around_sleep(bridge: Bridge) -> None:
+    """Tests that sleep may be waiting for a thread of the program to change a value."""
+    plain_sleep = time.sleep
+
+    def sleep(seconds: Any, /) -> None:
+        bridge.exchange_changes()
+        plain_sleep(seconds)
+        bridge.exchange_changes()
+
+    time.sleep = sleep
 
 
 def find(entry: str, scope: dict[str, Any]) -> Any:

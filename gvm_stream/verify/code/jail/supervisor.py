@@ -23,6 +23,7 @@ from .kernel import LIBC, PR_SET_CHILD_SUBREAPER, PR_SET_NO_NEW_PRIVS, PR_SET_PD
 from .landlock import Landlock
 from .namespaces import Namespaces, write
 from .script import exit_status, run_as_main
+from .usage import OPEN_FILES, SCRATCH_MIB, WATCH_S, Usage
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -30,9 +31,8 @@ if TYPE_CHECKING:
     from typing import Any, NoReturn
 
 M_ARENA_MAX = -8
-WATCH_S = 0.02
-"""Time between two checks of a program's usage, in seconds."""
-OPEN_FILES = 64
+SPARE_ADDRESSES = 8 << 30
+"""Bytes that a program may reserve beyond its memory, as for libraries and the stacks of threads."""
 OWN_FRAMES = 30
 """Room on the stack for the frames below those of a program."""
 
@@ -47,49 +47,69 @@ class JailSupervisor:
             message, attached, _, _ = self.control.recvmsg(1 << 16, _socket.CMSG_LEN(3 * 4))
             if not message:
                 return
-            request, files = marshal.loads(message), list(memoryview(attached[0][2]).cast("i"))
+            request = marshal.loads(message)
+            if "imports" in request:
+                self.control.send(repr(self.import_confined(request["imports"])).encode())
+                continue
             for module in request["modules"]:
                 try:
                     __import__(module)
                 except ImportError:  # the program will get the same error
                     continue
-            self.control.send(repr(self.run(request, files)).encode())
+            self.control.send(repr(self.run(request, list(memoryview(attached[0][2]).cast("i")))).encode())
 
-    def run(self, request: dict[str, Any], files: list[int]) -> tuple[int, str, float, float]:
-        """Return the exit status of a program, why it was stopped, and its CPU and wall time in seconds."""
+    def import_confined(self, statements: str) -> bool:
+        """Run import statements in a thread that is confined as a program is. Return whether they have succeeded."""
+        import threading
+
+        succeeded = threading.Event()
+
+        def run() -> None:
+            self.walls.confine_thread()
+            exec(statements, {})
+            succeeded.set()
+
+        self.walls.prepare_to_start()
+        thread = threading.Thread(target=run)
+        thread.start()
+        thread.join()
+        self.walls.clean_up()
+        return succeeded.is_set()
+
+    def run(self, request: dict[str, Any], files: list[int]) -> tuple[int, str]:
+        """Return the exit status of a program, and why it was stopped."""
         main = entry_point(request["program"])
         hear, tell = os.pipe()
         gc.freeze()  # a collection in the child would copy all pages
         program = self.walls.fork()
         if program == 0:
             self.become_program(main, request, files, tell)
-        for file in (*files, tell):
-            os.close(file)
+        os.close(tell)
         started = marshal.loads(os.read(hear, 4096))
         os.close(hear)
         if isinstance(started, str):
             raise OSError(started)
-        start_cpu_s, start = started
         try:
-            stopped = self.watch(program, start_cpu_s + request["cpu_s"], start + request["wall_s"])
+            stopped = self.watch(program, Usage(request, started, outputs=files[1:]))
         finally:
             self.walls.kill(program)
-        _, status, used = os.wait4(program, 0)
-        wall_s = time.monotonic() - start
+        _, status = os.waitpid(program, 0)
+        for file in files:
+            os.close(file)
         self.walls.clean_up()
-        return os.waitstatus_to_exitcode(status), stopped, used.ru_utime + used.ru_stime - start_cpu_s, wall_s
+        return os.waitstatus_to_exitcode(status), stopped
 
-    def watch(self, program: int, max_cpu_s: float, deadline: float) -> str:
+    def watch(self, program: int, usage: Usage) -> str:
         """Wait until the program ends, or exceeds a limit. Return that limit, or an empty string."""
         closed = select.poll()
         closed.register(self.control, select.POLLIN)
         reason = ""
         while not reason and not closed.poll(0) and not ends_within(program, WATCH_S):
-            reason = "out of time" if time.monotonic() > deadline else self.walls.excess(program, max_cpu_s)
+            reason = self.walls.excess(program, usage)
         return reason
 
     def become_program(self, main: Callable[[], int], request: dict[str, Any], files: list[int], tell: int) -> NoReturn:
-        """Write to `tell` when the program starts, and run it. If it cannot be confined, write the reason instead."""
+        """Write the CPU time so far to `tell`, and run the program. If it cannot be confined, write the reason."""
         status = 1
         try:
             try:
@@ -97,7 +117,7 @@ class JailSupervisor:
             except (OSError, ValueError) as error:
                 os.write(tell, marshal.dumps(str(error)))
             else:
-                os.write(tell, marshal.dumps((time.process_time(), time.monotonic())))
+                os.write(tell, marshal.dumps(time.process_time()))
                 self.control.detach()
                 os.closerange(3, OPEN_FILES)
                 status = main()
@@ -112,14 +132,23 @@ class JailSupervisor:
         os.chdir(self.scratch)
         for standard, file in enumerate(files):
             os.dup2(file, standard)
-        for kind, limit in (
-            (resource.RLIMIT_CPU, math.ceil(request["cpu_s"])),
-            (resource.RLIMIT_AS, request["memory"]),
-            (resource.RLIMIT_FSIZE, request["file_size"]),
-            (resource.RLIMIT_NOFILE, OPEN_FILES),
-            (resource.RLIMIT_CORE, 0),
-        ):
-            resource.setrlimit(kind, (limit, limit))
+        limit_resources(request)
+
+
+def limit_resources(request: dict[str, Any]) -> None:
+    """Set the kernel's limits, which hold between two checks of `Usage`. They count more than it does: all addresses as
+    memory, and every file as output. So they are wider."""
+    for kind, wanted in (
+        (resource.RLIMIT_CPU, math.ceil(request["cpu_s"]) + 1),
+        (resource.RLIMIT_AS, request["memory"] + SPARE_ADDRESSES),
+        (resource.RLIMIT_DATA, request["memory"] + SPARE_ADDRESSES),  # in place of that of the verifier's worker
+        (resource.RLIMIT_FSIZE, max(request["output"], SCRATCH_MIB << 20)),
+        (resource.RLIMIT_NOFILE, OPEN_FILES),
+        (resource.RLIMIT_CORE, 0),
+    ):
+        _, hard = resource.getrlimit(kind)
+        limit = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
+        resource.setrlimit(kind, (limit, limit))
 
 
 def entry_point(program: str | None) -> Callable[[], int]:

@@ -3,31 +3,82 @@
 from __future__ import annotations
 
 import os
+import time
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
 
 PROCESSES = 64
-"""Largest number of processes and threads of a program."""
+THREADS = 256
+"""Largest number of threads in all processes of a program."""
+OPEN_FILES = 256
 SCRATCH_MIB = 16
-SCRATCH_FILES = 1024
+SCRATCH_FILES = 4096
+WATCH_S = 0.02
+"""Time between two checks of a program's usage, in seconds."""
+PAGE, TICKS_PER_S = os.sysconf("SC_PAGE_SIZE"), os.sysconf("SC_CLK_TCK")
+STATE, CPU_TICKS, THREAD_COUNT, RESIDENT_PAGES = 0, slice(11, 15), 17, 21
+"""Positions in /proc/PID/stat, after the name."""
+AT_WORK = (b"R", b"D")
+"""The states of a thread that runs, or that waits for a core or a disk."""
+
+
+class Usage:
+    """Compares what one run of a program uses with its limits. What it inherits from the supervisor is not counted.
+
+    Its wall time is that on an idle machine: the time in which it computes, and in which all its threads sleep.
+    """
+
+    def __init__(self, limits: dict[str, Any], start_cpu_s: float, outputs: list[int]) -> None:
+        self._limits, self._start_cpu_s, self._outputs = limits, start_cpu_s, outputs
+        self._inherited_pages = int(_fields("/proc/self/stat")[RESIDENT_PAGES])
+        self._start = self._last_check = time.monotonic()
+        self._slept_s = 0.0
+
+    def excess(self, processes: list[int]) -> str:
+        """Return which limit these processes exceed, or an empty string. Children that they have reaped count, too."""
+        if len(processes) > PROCESSES:
+            return "too many processes"
+        found = {process: fields for process in processes if (fields := _fields(f"/proc/{process}/stat"))}
+        if sum(int(fields[THREAD_COUNT]) for fields in found.values()) > THREADS:
+            return "too many threads"
+        threads = [fields for process in found for fields in _threads(process)]
+        pages = max((int(fields[RESIDENT_PAGES]) for fields in threads), default=0)
+        if (pages - self._inherited_pages) * PAGE > self._limits["memory"]:
+            return "out of memory"
+        if any(os.fstat(output).st_size >= self._limits["output"] for output in self._outputs):
+            return "too much output"
+        ticks = sum(int(count) for fields in found.values() for count in fields[CPU_TICKS])
+        cpu_s = ticks / TICKS_PER_S - self._start_cpu_s
+        if cpu_s > self._limits["cpu_s"]:
+            return "out of CPU time"
+        now = time.monotonic()
+        if not any(fields[STATE] in AT_WORK for fields in threads):
+            self._slept_s += min(now - self._last_check, 2 * WATCH_S)  # the supervisor may have waited for a core, too
+        self._last_check = now
+        return "out of time" if min(cpu_s + self._slept_s, now - self._start) > self._limits["wall_s"] else ""
 
 
 def all_processes() -> list[int]:
     return [int(name) for name in os.listdir("/proc") if name.isdigit()]
 
 
-def process_excess(processes: list[int], max_cpu_s: float) -> str:
-    """Return which limit these processes exceed, or an empty string. Children that they have reaped count, too."""
-    threads = ticks = 0
-    for process in processes:
-        try:
-            with open(f"/proc/{process}/stat", "rb") as file:
-                fields = file.read().rpartition(b")")[2].split()
-        except (FileNotFoundError, ProcessLookupError):  # it has ended
-            continue
-        ticks += sum(map(int, fields[11:15]))
-        threads += int(fields[17])
-        if threads > PROCESSES:
-            return "too many processes"
-    return "out of CPU time" if ticks / os.sysconf("SC_CLK_TCK") > max_cpu_s else ""
+def _threads(process: int) -> list[list[bytes]]:
+    """Return the fields of each thread. Those of the process show no memory once its first thread has ended."""
+    try:
+        threads = os.listdir(f"/proc/{process}/task")
+    except (FileNotFoundError, ProcessLookupError):
+        return []
+    return [fields for thread in threads if (fields := _fields(f"/proc/{process}/task/{thread}/stat"))]
+
+
+def _fields(path: str) -> list[bytes]:
+    try:
+        with open(path, "rb", buffering=0) as file:
+            return file.read().rpartition(b")")[2].split()
+    except (FileNotFoundError, ProcessLookupError):  # it has ended
+        return []
 
 
 def scratch_excess(scratch: str) -> str:
