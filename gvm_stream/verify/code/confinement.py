@@ -71,7 +71,7 @@ def under_landlock() -> Confinement:
 def _tried(confinement: Confinement) -> Confinement:
     """Return the confinement. Raise SandboxError or OSError if it does not work."""
     memory = CodeSection().memory_mib << 20
-    limits = {"wall_s": START_S, "cpu_s": START_S, "memory": memory, "output": 1 << 10}
+    limits = {"wall_s": START_S, "cpu_s": START_S, "memory": memory, "output": 1 << 10, "tests_apart": False}
     with TemporaryDirectory(prefix="gvm-stream-code-") as folder, open(os.devnull, "r+b") as nothing:
         Path(folder, "scratch").mkdir()
         with closing(JailProcess(Path(folder), confinement)) as jail:

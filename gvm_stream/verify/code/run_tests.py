@@ -201,5 +201,6 @@ class JudgeTask:
 
     def _run_job(self, program: str, sandbox: Sandbox, setup: list[str], **job: object) -> ProgramExit:
         job |= {"program": str(sandbox.folder / "program.py"), "setup": setup, "entry": self.gold.entry}
-        how = runner.APART if job.get("apart") else runner.TOGETHER
-        return sandbox.run(None, how + marshal.dumps(job), common_imports(program, *setup, self.gold.asserts))
+        apart = bool(job.get("apart"))
+        given = (runner.APART if apart else runner.TOGETHER) + marshal.dumps(job)
+        return sandbox.run(None, given, common_imports(program, *setup, self.gold.asserts), tests_apart=apart)

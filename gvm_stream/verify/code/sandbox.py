@@ -61,9 +61,11 @@ class Sandbox:
                     return
             self._stop()  # a module that is imported in part may not be importable again
 
-    def run(self, name: str | None, stdin: str | bytes, modules: Sequence[str] = ()) -> ProgramExit:
+    def run(
+        self, name: str | None, stdin: str | bytes, modules: Sequence[str] = (), *, tests_apart: bool = False
+    ) -> ProgramExit:
         """Run a file, or without a name `jail/runner.py`. `modules` are imported before its time begins, and only once
-        for all runs."""
+        for all runs. With `tests_apart` the first process is that of the tests, whose CPU time is counted apart."""
         size = self.settings.output_kib << 10
         request: dict[str, object] = {
             "program": name and str(self.folder / name),
@@ -72,6 +74,7 @@ class Sandbox:
             "cpu_s": self.settings.cpu_s,
             "memory": self.settings.memory_mib << 20,
             "output": size,
+            "tests_apart": tests_apart,
         }
         scratch = self.folder / "scratch"  # under Landlock, /dev/stdin opens no file that is elsewhere on a disk
         with memory_file(scratch) as given, memory_file(scratch) as output, memory_file(scratch) as errors:

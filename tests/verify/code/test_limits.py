@@ -29,6 +29,11 @@ def test_each_test_has_the_limit_on_time():
     assert failure(program, limits=CodeSection(cpu_s=0.2)) == "code: test 2 of 2 failed: out of CPU time"
 
 
+def test_the_time_of_test_code_is_not_that_of_the_program():
+    gold = json.dumps({"asserts": f"{computing(0.35)}\nassert f() == 1"})
+    assert failure(f"{computing(0.35)}\ndef f(): return 1", gold, CodeSection(cpu_s=0.5)) == ""
+
+
 def test_waiting_for_a_core_is_not_the_time_of_a_program():
     cores = os.sched_getaffinity(0)
     with ExitStack() as stack, open_sandbox(CodeSection(wall_s=0.5)) as sandbox:

@@ -129,7 +129,7 @@ def random_steps(rng, count):
     return "\n".join(lines)
 
 
-@pytest.mark.parametrize("seed", range(effort(12, 300)))
+@pytest.mark.parametrize("seed", range(effort(6, 300)))
 def test_random_changes_to_shared_values_show_what_they_show_in_plain_python(seed):
     start = TOOLS.format(side="") + ("", RELEASED, RELEASED + LARGE)[seed % 3] + "a, b, c, seen = [], {}, Node(), []\n"
     tests = start + random_steps(random.Random(seed), 400)

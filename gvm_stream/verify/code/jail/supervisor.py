@@ -90,7 +90,7 @@ class JailSupervisor:
         if isinstance(started, str):
             raise OSError(started)
         try:
-            stopped = self.watch(program, Usage(request, started, outputs=files[1:]))
+            stopped = self.watch(program, Usage(request, program, started, outputs=files[1:]))
         finally:
             self.walls.kill(program)
         _, status = os.waitpid(program, 0)

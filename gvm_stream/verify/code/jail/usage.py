@@ -27,11 +27,12 @@ AT_WORK = (b"R", b"D")
 class Usage:
     """Compares what one run of a program uses with its limits. What it inherits from the supervisor is not counted.
 
-    Its wall time is that on an idle machine: the time in which it computes, and in which all its threads sleep.
+    Its wall time is that on an idle machine: the time in which it computes, and in which all its threads sleep. Tests
+    that run apart, in the first process, have as much CPU time again.
     """
 
-    def __init__(self, limits: dict[str, Any], start_cpu_s: float, outputs: list[int]) -> None:
-        self._limits, self._start_cpu_s, self._outputs = limits, start_cpu_s, outputs
+    def __init__(self, limits: dict[str, Any], first: int, start_cpu_s: float, outputs: list[int]) -> None:
+        self._limits, self._first, self._start_cpu_s, self._outputs = limits, first, start_cpu_s, outputs
         self._inherited_pages = int(_fields("/proc/self/stat")[RESIDENT_PAGES])
         self._start = self._last_check = time.monotonic()
         self._slept_s = 0.0
@@ -49,9 +50,10 @@ class Usage:
             return "out of memory"
         if any(os.fstat(output).st_size >= self._limits["output"] for output in self._outputs):
             return "too much output"
-        ticks = sum(int(count) for fields in found.values() for count in fields[CPU_TICKS])
-        cpu_s = ticks / TICKS_PER_S - self._start_cpu_s
-        if cpu_s > self._limits["cpu_s"]:
+        seconds = {process: sum(map(int, fields[CPU_TICKS])) / TICKS_PER_S for process, fields in found.items()}
+        cpu_s = sum(seconds.values()) - self._start_cpu_s
+        tests_s = seconds.get(self._first, 0.0) if self._limits["tests_apart"] else 0.0
+        if max(cpu_s - tests_s, tests_s) > self._limits["cpu_s"]:
             return "out of CPU time"
         now = time.monotonic()
         if not any(fields[STATE] in AT_WORK for fields in threads):
