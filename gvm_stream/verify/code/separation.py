@@ -69,12 +69,12 @@ def separation(
     if entry or names - known:
         # A program must not bring its own `abs` or `sorted`, or its own version of a helper of the prompt.
         definitions = [node for node in given if isinstance(node, Definition)]
-        replaceable = {node.name for node in definitions if _is_unfinished(node) or _has_state(node)}
+        replaceable = {node.name for node in definitions if _is_unfinished(node) or _has_state(node, nodes)}
         replaceable |= {entry}.intersection(known)
     else:  # the task is to write one of them anew
         replaceable = names - modules
     records = [node for node in tests.body if isinstance(node, ast.ClassDef) and _is_record(node)]
-    if any(_has_state(record) and _shows_state(record, nodes) for record in records):
+    if any(_has_state(record, nodes) for record in records):
         return None
     imports = [node for node in tests.body if isinstance(node, Import) and not packages(node) & {*PROGRAM_MODULES}]
     classes = {node.name for node in (*given, *records) if isinstance(node, ast.ClassDef)}
@@ -114,37 +114,36 @@ def _reads_state(given: list[ast.stmt], names: set[str]) -> bool:
     return bool(variables & (names | used_names(*given)))
 
 
-def _has_state(definition: Definition) -> bool:
-    """Return whether a class or a function holds values of its own, so that it must not exist twice."""
-    return any(map(_may_be_mutable, walk(*_defaults(definition)))) or bool(_class_variables(definition))
-
-
-def _shows_state(cls: ast.ClassDef, nodes: list[ast.AST]) -> bool:
-    """Return whether tests could tell two such classes apart. Its variables may be mere defaults for its instances."""
-    owners = {ast.unparse(node.value) for node in nodes if isinstance(node, ast.Attribute)}
-    return cls.name in owners or any(map(_may_be_mutable, walk(*_defaults(cls), *_class_variables(cls))))
-
-
-def _defaults(definition: Definition) -> list[ast.expr]:
+def _has_state(definition: Definition, tests: list[ast.AST]) -> bool:
+    """Return whether a class or a function holds values that may change, so that it must not exist twice."""
     signatures = [node for node in walk(definition) if isinstance(node, ast.arguments)]
-    return [value for each in signatures for value in (*each.defaults, *each.kw_defaults) if value]
+    defaults = [value for each in signatures for value in (*each.defaults, *each.kw_defaults) if value]
+    variables = _class_variables(definition)
+    if any(map(_may_be_mutable, walk(*defaults, *variables.values()))):
+        return True
+    assigned = [node for node in walk(definition) if isinstance(getattr(node, "ctx", None), ast.Store)]
+    owners = (definition.name, "cls", "type(self)", "self.__class__")
+    return any(
+        isinstance(node, ast.Attribute) and node.attr in variables and ast.unparse(node.value) in owners
+        for node in (*tests, *assigned)
+    )
 
 
-def _class_variables(definition: Definition) -> list[ast.expr]:
-    """Return their values. The members of an enum and the fields of a dataclass or a named tuple are not among them."""
+def _class_variables(definition: Definition) -> dict[str, ast.expr]:
+    """The members of an enum and the fields of a dataclass or a named tuple are not among them."""
     if not isinstance(definition, ast.ClassDef) or any(
         ast.unparse(base).endswith(("Enum", "Flag", "NamedTuple")) for base in definition.bases
     ):
-        return []
-    values = []
+        return {}
+    variables = {}
     for node in definition.body:
         match node:
             case ast.Assign([ast.Name(name), *_], value) if not name.startswith("__"):
-                values.append(value)
-            case ast.AnnAssign(_, annotation, ast.expr() as value):
+                variables[name] = value
+            case ast.AnnAssign(ast.Name(name), annotation, ast.expr() as value):
                 if not definition.decorator_list or "ClassVar" in ast.unparse(annotation):
-                    values.append(value)
-    return values
+                    variables[name] = value
+    return variables
 
 
 def _may_be_mutable(node: ast.AST) -> bool:

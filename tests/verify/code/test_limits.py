@@ -80,7 +80,7 @@ def test_imports_that_are_made_ahead_are_confined_and_may_fail(tmp_path):
         "for n in range(2000): open(str(n), 'w').close()",
         "files = [open(str(n), 'w') for n in range(200)]",
         "import threading as t\nt.stack_size(1 << 30)\nthread = t.Thread(target=int)\nthread.start()",
-        "import threading as t\nall_there = t.Barrier(200)\nfor _ in range(200): t.Thread(target=all_there.wait).start()",
+        "import threading as t\nmeet = t.Barrier(200)\nfor _ in range(200): t.Thread(target=meet.wait).start()",
         "import mmap\nuntouched = mmap.mmap(-1, 1 << 30)",
     ],
     ids=["large file", "many files", "open files", "large stack", "many threads", "reserved memory"],

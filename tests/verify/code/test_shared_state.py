@@ -152,6 +152,12 @@ def test_tests_can_tell_whether_a_program_copies_its_argument(program, expects_c
 @pytest.mark.parametrize(
     ("tests", "program", "starter"),
     [
+        (
+            "rows = [[] for _ in range(300)]\nk = Keeper(rows)\nfor _ in range(100):\n"
+            "    assert f(k) == 1\n    rows[5].pop()",
+            f"{KEEPER}def f(k): k.value[5].append(0); return len(k.value[5])",
+            "",
+        ),
         ("log.append(1)\nassert f() == [1]", "log = []\ndef f(): return [*log]", ""),
         ("t = (1, 2)\nk = Keeper(t)\nassert k.get() is t and k.get() is k.value", KEEPER, ""),
         ("k = Keeper(1)\nvars(k)['value'] = 2\nassert k.get() == 2", KEEPER, ""),
@@ -163,12 +169,12 @@ def test_tests_can_tell_whether_a_program_copies_its_argument(program, expects_c
         ("b = bytearray(2)\nf(b)[0] = 7\nassert b[0] == 7", "f = memoryview", ""),
         ("def g(): pass\nassert (f(g), f(g)) == (1, 2)", "def f(g): g._n = getattr(g, '_n', 0) + 1; return g._n", ""),
         (
-            "try: f()\nexcept* KeyError as e: assert isinstance(e.exceptions[0].__cause__, OSError)",
+            "try: f()\nexcept* KeyError as e: assert isinstance(e.exceptions[0].__cause__, OSError)\nelse: assert False",
             "def f():\n    try: raise KeyError from OSError()\n    except KeyError as e: raise ExceptionGroup('', [e])",
             "",
         ),
         (
-            "import time\ndone = []\nf(done)\nwhile not done: time.sleep(0.01)\nassert done == [1]",
+            "import time\ndone = []\nassert f(done) is None\nwhile not done: time.sleep(0.01)\nassert done == [1]",
             "import threading\ndef f(done): threading.Timer(0.05, done.append, [1]).start()",
             "",
         ),

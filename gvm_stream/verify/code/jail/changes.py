@@ -48,19 +48,21 @@ def splice(old: list[Any], new: list[Any]) -> tuple[int, int, list[Any]]:
 
 
 class Batch:
-    """Tells whether any of many containers has changed, ten times as fast as a look at each."""
+    """Tells whether any of many containers has changed, much faster than a look at each."""
 
     def __init__(self, containers: list[Any], records: list[object]) -> None:
         """`records` are objects that keep all their attributes in `__dict__`."""
         self._containers, self._records = containers, records
         self._mappings = [each for each in containers if isinstance(each, dict)]
-        self._sizes, self._members = self._read()
+        self._last: tuple[list[int], list[object]] | None = None
 
-    def has_changed(self) -> bool:
-        """Return whether something has changed since the last call."""
-        sizes, members = self._sizes, self._members
-        self._sizes, self._members = self._read()
-        return sizes != self._sizes or not identical(members, self._members)
+    def may_have_changed(self) -> bool:
+        """Return False only if all is as it was at the last call, and there has been no `reset` since."""
+        last, self._last = self._last, self._read()
+        return last is None or last[0] != self._last[0] or not identical(last[1], self._last[1])
+
+    def reset(self) -> None:
+        self._last = None
 
     def _read(self) -> tuple[list[int], list[object]]:
         attributes = list(map(vars, self._records))

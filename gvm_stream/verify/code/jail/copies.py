@@ -49,6 +49,7 @@ class Copies:
         self._single: list[Copy] = []
         self._batches: list[tuple[Batch, list[Copy]]] = []
         """Each mutable value is in a batch, or else in `_single`."""
+        self._batch_of: dict[int, Batch] = {}
         self._kept_work = self._new_work = 0.0
         """What a look at all values costs: at those that were kept when the last ones were forgotten, and at newer."""
         self._work_done = -float(FIRST_WORK)
@@ -64,10 +65,14 @@ class Copies:
         if not copy.state:
             self._new_work += sum(map(len, state)) / MEMBERS_PER_VALUE
         copy.state = state
+        if batch := self._batch_of.get(copy.number):  # or undoing the other side's change would look like no change
+            batch.reset()
 
     def changed(self) -> list[Copy]:
         """Return the copies that differ from their state. Those that have none yet are not among them."""
-        suspects = self._single + [copy for batch, copies in self._batches if batch.has_changed() for copy in copies]
+        suspects = self._single + [
+            copy for batch, copies in self._batches if batch.may_have_changed() for copy in copies
+        ]
         return [
             copy for copy in suspects if copy.kind and copy.state and not copy.kind.has_state(copy.value, copy.state)
         ]
@@ -77,7 +82,7 @@ class Copies:
         self._work_done += self._new_work + REPEAT_SHARE * self._kept_work
         if self._work_done <= 2 * (self._new_work + self._kept_work):
             return []
-        self._batches = []  # they refer to the values
+        self._batches, self._batch_of = [], {}  # they refer to the values
         unreachable = list(self.by_number.keys() - self._reachable())
         self._remove(unreachable)
         self._regroup()
@@ -124,17 +129,25 @@ class Copies:
         mutable = [copy for copy in self.by_number.values() if copy.kind]
         members = sum(len(part) for copy in mutable for part in copy.state)
         self._kept_work, self._new_work, self._work_done = len(self.by_number) + members / MEMBERS_PER_VALUE, 0.0, 0.0
-        self._single, self._batches, group = [], [], []
+        self._single, self._batches, self._batch_of = [], [], {}
+        group: list[Copy] = []
         for copy in mutable:
             (group if _fits_a_batch(copy) else self._single).append(copy)
             if len(group) == BATCH:
-                containers = [each.value for each in group if each.kind is not RECORD]
-                self._batches.append((Batch(containers, [each.value for each in group if each.kind is RECORD]), group))
+                self._add_batch(group)
                 group = []
         self._single += group
+
+    def _add_batch(self, group: list[Copy]) -> None:
+        containers = [copy.value for copy in group if copy.kind is not RECORD]
+        batch = Batch(containers, [copy.value for copy in group if copy.kind is RECORD])
+        self._batches.append((batch, group))
+        self._batch_of |= {copy.number: batch for copy in group}
 
 
 def _fits_a_batch(copy: Copy) -> bool:
     if copy.kind is RECORD:
-        return not hasattr(type(copy.value), "__slots__")
+        return hasattr(copy.value, "__dict__") and not any(
+            vars(cls).get("__slots__") for cls in type(copy.value).__mro__
+        )
     return copy.kind in (LIST, DEQUE, SET, DICT) and len(copy.value) < LONG
