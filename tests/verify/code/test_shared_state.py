@@ -169,7 +169,7 @@ def test_tests_can_tell_whether_a_program_copies_its_argument(program, expects_c
         ("b = bytearray(2)\nf(b)[0] = 7\nassert b[0] == 7", "f = memoryview", ""),
         ("def g(): pass\nassert (f(g), f(g)) == (1, 2)", "def f(g): g._n = getattr(g, '_n', 0) + 1; return g._n", ""),
         (
-            "try: f()\nexcept* KeyError as e: assert isinstance(e.exceptions[0].__cause__, OSError)\nelse: assert False",
+            "try: f()\nexcept* KeyError as e: cause = e.exceptions[0].__cause__\nassert isinstance(cause, OSError)",
             "def f():\n    try: raise KeyError from OSError()\n    except KeyError as e: raise ExceptionGroup('', [e])",
             "",
         ),

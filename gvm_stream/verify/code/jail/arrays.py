@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from .mutables import State
 
 
-class Array(Kind):
+class ArrayKind(Kind):
     def read(self, value: Any) -> State:
         return [[value.shape, value.flags.writeable, value.tobytes()]]
 
@@ -28,7 +28,7 @@ class Array(Kind):
         return self.read(value) == state
 
 
-WHOLE, PART = Array(), Array()
+WHOLE, PART = ArrayKind(), ArrayKind()
 """A whole array has the same layout in both processes. A part is a view whose base the other side does not get."""
 
 

@@ -47,7 +47,7 @@ def splice(old: list[Any], new: list[Any]) -> tuple[int, int, list[Any]]:
     return start, len(old) - end, new[start : len(new) - end]
 
 
-class Batch:
+class ContainerBatch:
     """Tells whether any of many containers has changed, much faster than a look at each."""
 
     def __init__(self, containers: list[Any], records: list[object]) -> None:

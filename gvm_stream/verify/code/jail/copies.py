@@ -12,7 +12,7 @@ import _weakref
 import itertools
 import sys
 
-from .changes import LONG, Batch
+from .changes import LONG, ContainerBatch
 from .mutables import DEQUE, DICT, LIST, RECORD, SET
 
 TYPE_CHECKING = False
@@ -47,9 +47,9 @@ class Copies:
         self.by_number: dict[int, Copy] = {}
         self.by_id: dict[int, Copy] = {}
         self._single: list[Copy] = []
-        self._batches: list[tuple[Batch, list[Copy]]] = []
+        self._batches: list[tuple[ContainerBatch, list[Copy]]] = []
         """Each mutable value is in a batch, or else in `_single`."""
-        self._batch_of: dict[int, Batch] = {}
+        self._batch_of: dict[int, ContainerBatch] = {}
         self._kept_work = self._new_work = 0.0
         """What a look at all values costs: at those that were kept when the last ones were forgotten, and at newer."""
         self._work_done = -float(FIRST_WORK)
@@ -140,7 +140,7 @@ class Copies:
 
     def _add_batch(self, group: list[Copy]) -> None:
         containers = [copy.value for copy in group if copy.kind is not RECORD]
-        batch = Batch(containers, [copy.value for copy in group if copy.kind is RECORD])
+        batch = ContainerBatch(containers, [copy.value for copy in group if copy.kind is RECORD])
         self._batches.append((batch, group))
         self._batch_of |= {copy.number: batch for copy in group}
 

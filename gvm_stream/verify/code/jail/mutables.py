@@ -31,7 +31,7 @@ class Kind:
         return all(map(identical, self.read(value), state))
 
 
-class List(Kind):
+class ListKind(Kind):
     ordered = True
 
     def read(self, value: Any) -> State:
@@ -44,7 +44,7 @@ class List(Kind):
         return identical(value, state[0])
 
 
-class Deque(Kind):
+class DequeKind(Kind):
     ordered = True
 
     def read(self, value: Any) -> State:
@@ -55,7 +55,7 @@ class Deque(Kind):
         value.extend(state[0])
 
 
-class Set(Kind):
+class SetKind(Kind):
     fill_order = 1
 
     def read(self, value: Any) -> State:
@@ -66,7 +66,7 @@ class Set(Kind):
         value.update(state[0])
 
 
-class Dict(Kind):
+class DictKind(Kind):
     ordered = True
     fill_order = 1
 
@@ -83,7 +83,7 @@ class Dict(Kind):
             value[keys[position]] = members[position]
 
 
-class Bytes(Kind):
+class BytesKind(Kind):
     """A bytearray, or an array of the module `array`."""
 
     def read(self, value: Any) -> State:
@@ -97,7 +97,7 @@ class Bytes(Kind):
         return self.read(value) == state
 
 
-class Record(Kind):
+class RecordKind(Kind):
     """An instance of a class that both sides have, such as the node of a tree."""
 
     def read(self, value: Any) -> State:
@@ -113,7 +113,7 @@ class Record(Kind):
                 object.__setattr__(value, name, member)
 
 
-class Error(Record):
+class ErrorKind(RecordKind):
     def read(self, value: Any) -> State:
         return [*super().read(value), [value.args, value.__cause__]]
 
@@ -122,7 +122,15 @@ class Error(Record):
         value.args, value.__cause__ = state[2]
 
 
-LIST, DEQUE, SET, DICT, BYTES, RECORD, ERROR = List(), Deque(), Set(), Dict(), Bytes(), Record(), Error()
+LIST, DEQUE, SET, DICT, BYTES, RECORD, ERROR = (
+    ListKind(),
+    DequeKind(),
+    SetKind(),
+    DictKind(),
+    BytesKind(),
+    RecordKind(),
+    ErrorKind(),
+)
 MUTABLE: dict[str, tuple[Kind, Callable[[Any], tuple[object, ...]]]] = {
     "array.array": (BYTES, lambda value: (value.typecode,)),
     "builtins.bytearray": (BYTES, lambda _: ()),

@@ -152,7 +152,7 @@ class Packer:
             return self._array(value)
         if isinstance(value, BaseException):
             return self._numbered(value, ERROR, ["error", self._bridge.pack_error(value)])
-        if cls.__name__ in self._bridge.shared_classes and cls.__new__ is object.__new__:
+        if cls.__name__ in self._bridge.shared_classes and value.__new__ is object.__new__:
             return self._numbered(value, RECORD, ["record", cls.__name__])
         return None
 
