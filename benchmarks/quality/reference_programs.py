@@ -23,7 +23,7 @@ from gvm_stream.config import CodeSection
 from gvm_stream.verify.code import CodeGold, verify_code
 from gvm_stream.verify.verdict import VerdictScored
 
-PLAIN_PYTHON = ("unshare", "--map-root-user", "--net", sys.executable, "-I")
+PLAIN_PYTHON = ("unshare", "--user", "--net", sys.executable, "-I")
 PLAIN_S = 120
 
 Row = dict[str, Any]

@@ -162,6 +162,7 @@ MARKED = "import pytest\n@pytest.mark.parametrize('x', [0, 2])\ndef test_f(x): a
         "['assert f(0) == 0', 'assert f(2) == 4']",
         "['assert f(0) == 0'\n 'assert f(2) == 4']",
         "assert [f(0.1 + 0.2)] == [0.6]",
+        "import os\nopen(os.path.join(os.path.dirname(__file__), 'data'), 'w')\nassert f(2) == 4",
         UNIT,
         f"{UNIT}if __name__ == '__main__': unittest.main()",
         f"{UNIT}from unittest import main\nmain()",

@@ -122,15 +122,8 @@ class ErrorKind(RecordKind):
         value.args, value.__cause__ = state[2]
 
 
-LIST, DEQUE, SET, DICT, BYTES, RECORD, ERROR = (
-    ListKind(),
-    DequeKind(),
-    SetKind(),
-    DictKind(),
-    BytesKind(),
-    RecordKind(),
-    ErrorKind(),
-)
+LIST, DEQUE, SET, DICT = ListKind(), DequeKind(), SetKind(), DictKind()
+BYTES, RECORD, ERROR = BytesKind(), RecordKind(), ErrorKind()
 MUTABLE: dict[str, tuple[Kind, Callable[[Any], tuple[object, ...]]]] = {
     "array.array": (BYTES, lambda value: (value.typecode,)),
     "builtins.bytearray": (BYTES, lambda _: ()),

@@ -43,6 +43,9 @@ def main() -> None:
     bridge = start_program() if os.read(0, 1) == APART else None
     job = marshal.loads(sys.stdin.buffer.read())  # compiled, because the time of large tests is not the program's
     os.ftruncate(0, 0)
+    if "__file__" in job.get("names", ()):  # such tests may write files beside it
+        os.symlink(job["program"], "program.py")
+        job["program"] = os.path.abspath("program.py")
     with open(os.dup(1), "wb") as result:
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
         if bridge:
