@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ast
 import builtins
+import sys
 from typing import NamedTuple
 
 from gvm_stream.verify.code.jail.runner import PROGRAM_MODULES
@@ -64,6 +65,8 @@ def separation(
     imported = imported_names(nodes)
     if any(_needs_program_interpreter(node, imported, names) for node in nodes) or _reads_state(given, names):
         return None
+    if any(_is_unusual_library(node) and bound_names(node) & names for node in given):
+        return None
     modules = {name for name in names.intersection(USUAL_MODULES) if _is_used_as_module(name, nodes)}
     known = {*dir(builtins), *bound_names(*given), *modules}
     if entry or names - known:
@@ -103,6 +106,11 @@ def _needs_program_interpreter(node: ast.AST, imported: set[str], names: set[str
         case ast.ClassDef(bases=bases):  # a subclass of the program's class
             return bool(used_names(*bases) & {*names.difference(dir(builtins)), *PROGRAM_MODULES})
     return isinstance(node, ast.Await | ast.AsyncFor | ast.AsyncWith)
+
+
+def _is_unusual_library(statement: ast.stmt) -> bool:
+    """Its functions may be compiled, and accept no proxy in place of an object."""
+    return isinstance(statement, Import) and bool(packages(statement) - MODULES_APART - sys.stdlib_module_names)
 
 
 def _reads_state(given: list[ast.stmt], names: set[str]) -> bool:

@@ -180,3 +180,8 @@ def test_tests_share_the_interpreter_only_for_the_state_of_a_starter_that_they_r
     starter, program = "inf = float('inf')\nseen = []\ndef f(x):", "def f(x): seen.append(x); return inf"
     assert runs_apart(gold("assert f(1) == inf", starter=starter))
     assert failure(program, gold("f(1)\nassert seen == [1]", starter=starter), PATIENT) == ""
+
+
+def test_tests_share_the_interpreter_for_a_library_of_the_starter_only_if_they_use_it():
+    assert runs_apart(gold("assert f(1) == 1", starter="import msgspec"))
+    assert not runs_apart(gold("assert msgspec.to_builtins(f(1)) == 1", starter="import msgspec"))

@@ -18,7 +18,7 @@ SCRATCH_FILES = 4096
 WATCH_S = 0.02
 """Time between two checks of a program's usage, in seconds."""
 PAGE, TICKS_PER_S = os.sysconf("SC_PAGE_SIZE"), os.sysconf("SC_CLK_TCK")
-STATE, CPU_TICKS, THREAD_COUNT, RESIDENT_PAGES = 0, slice(11, 15), 17, 21
+STATE, OWN_TICKS, ALL_TICKS, THREAD_COUNT, RESIDENT_PAGES = 0, slice(11, 13), slice(11, 15), 17, 21
 """Positions in /proc/PID/stat, after the name."""
 AT_WORK = (b"R", b"D")
 """The states of a thread that runs, or that waits for a core or a disk."""
@@ -50,9 +50,8 @@ class Usage:
             return "out of memory"
         if any(os.fstat(output).st_size >= self._limits["output"] for output in self._outputs):
             return "too much output"
-        seconds = {process: sum(map(int, fields[CPU_TICKS])) / TICKS_PER_S for process, fields in found.items()}
-        cpu_s = sum(seconds.values()) - self._start_cpu_s
-        tests_s = seconds.get(self._first, 0.0) if self._limits["tests_apart"] else 0.0
+        cpu_s = sum(_seconds(fields[ALL_TICKS]) for fields in found.values()) - self._start_cpu_s
+        tests_s = _seconds(found.get(self._first, [])[OWN_TICKS]) if self._limits["tests_apart"] else 0.0
         if max(cpu_s - tests_s, tests_s) > self._limits["cpu_s"]:
             return "out of CPU time"
         now = time.monotonic()
@@ -64,6 +63,10 @@ class Usage:
 
 def all_processes() -> list[int]:
     return [int(name) for name in os.listdir("/proc") if name.isdigit()]
+
+
+def _seconds(ticks: list[bytes]) -> float:
+    return sum(map(int, ticks)) / TICKS_PER_S
 
 
 def _threads(process: int) -> list[list[bytes]]:
