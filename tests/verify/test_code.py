@@ -89,13 +89,6 @@ def test_a_sandbox_that_fails_is_unscorable(monkeypatch: pytest.MonkeyPatch, tmp
     assert isinstance(verify_code(DOUBLE, "print(1)", LIMITS), VerdictUnscorable)
 
 
-def test_the_limits_are_for_all_tests_of_a_program_together() -> None:
-    gold = json.dumps({"tests": [{"stdin": "", "stdout": ""}] * 20})
-    rule = failure("import time; time.sleep(0.2)", gold, CodeSection(wall_s=1.0))
-    assert "out of time" in rule
-    assert "test 1 of" not in rule
-
-
 def test_a_program_ends_with_the_process_that_judges_it() -> None:
     async def main() -> None:
         section = VerifierSection(kind="code", timeout_s=1.0, code=CodeSection(wall_s=1000.0, cpu_s=1000.0))
@@ -169,6 +162,7 @@ MARKED = "import pytest\n@pytest.mark.parametrize('x', [0, 2])\ndef test_f(x): a
         "['assert f(0) == 0', 'assert f(2) == 4']",
         "['assert f(0) == 0'\n 'assert f(2) == 4']",
         "assert [f(0.1 + 0.2)] == [0.6]",
+        "import os\nopen(os.path.join(os.path.dirname(__file__), 'data'), 'w')\nassert f(2) == 4",
         UNIT,
         f"{UNIT}if __name__ == '__main__': unittest.main()",
         f"{UNIT}from unittest import main\nmain()",

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ast
 import builtins
+import sys
 from typing import NamedTuple
 
 from gvm_stream.verify.code.jail.runner import PROGRAM_MODULES
@@ -18,6 +19,7 @@ from gvm_stream.verify.code.syntax import (
     bound_names,
     imported_names,
     is_stub,
+    packages,
     used_names,
     walk,
 )
@@ -63,16 +65,21 @@ def separation(
     imported = imported_names(nodes)
     if any(_needs_program_interpreter(node, imported, names) for node in nodes) or _reads_state(given, names):
         return None
+    if any(_is_unusual_library(node) and bound_names(node) & names for node in given):
+        return None
     modules = {name for name in names.intersection(USUAL_MODULES) if _is_used_as_module(name, nodes)}
     known = {*dir(builtins), *bound_names(*given), *modules}
     if entry or names - known:
         # A program must not bring its own `abs` or `sorted`, or its own version of a helper of the prompt.
-        unfinished = {node.name for node in given if isinstance(node, Definition) and _is_unfinished(node)}
-        replaceable = unfinished | {entry}.intersection(known)
+        definitions = [node for node in given if isinstance(node, Definition)]
+        replaceable = {node.name for node in definitions if _is_unfinished(node) or _has_state(node, nodes)}
+        replaceable |= {entry}.intersection(known)
     else:  # the task is to write one of them anew
         replaceable = names - modules
     records = [node for node in tests.body if isinstance(node, ast.ClassDef) and _is_record(node)]
-    imports = [node for node in tests.body if isinstance(node, Import) and not _packages(node) & {*PROGRAM_MODULES}]
+    if any(_has_state(record, nodes) for record in records):
+        return None
+    imports = [node for node in tests.body if isinstance(node, Import) and not packages(node) & {*PROGRAM_MODULES}]
     classes = {node.name for node in (*given, *records) if isinstance(node, ast.ClassDef)}
     return Separation(
         replaceable=sorted(replaceable),
@@ -87,7 +94,7 @@ def _needs_program_interpreter(node: ast.AST, imported: set[str], names: set[str
         case ast.Import() | ast.ImportFrom():
             dotted = [getattr(node, "module", None) or "", *(alias.name for alias in node.names)]
             parts = {part for name in dotted for part in name.split(".")}
-            return not _packages(node) <= MODULES_APART or bool(parts & MEMBERS_TOGETHER)
+            return not packages(node) <= MODULES_APART or bool(parts & MEMBERS_TOGETHER)
         case ast.Attribute(ast.Name(owner), _, ast.Store()):  # it may replace a function of a module
             return owner in imported
         case ast.Attribute(attr=name):
@@ -101,10 +108,9 @@ def _needs_program_interpreter(node: ast.AST, imported: set[str], names: set[str
     return isinstance(node, ast.Await | ast.AsyncFor | ast.AsyncWith)
 
 
-def _packages(statement: Import) -> set[str]:
-    if isinstance(statement, ast.ImportFrom):
-        return {(statement.module or "").partition(".")[0]}
-    return {alias.name.partition(".")[0] for alias in statement.names}
+def _is_unusual_library(statement: ast.stmt) -> bool:
+    """Its functions may be compiled, and accept no proxy in place of an object."""
+    return isinstance(statement, Import) and bool(packages(statement) - MODULES_APART - sys.stdlib_module_names)
 
 
 def _reads_state(given: list[ast.stmt], names: set[str]) -> bool:
@@ -114,6 +120,38 @@ def _reads_state(given: list[ast.stmt], names: set[str]) -> bool:
         if isinstance(statement, ast.Assign | ast.AnnAssign) and any(map(_may_be_mutable, walk(statement))):
             variables |= bound_names(statement)
     return bool(variables & (names | used_names(*given)))
+
+
+def _has_state(definition: Definition, tests: list[ast.AST]) -> bool:
+    """Return whether a class or a function holds values that may change, so that it must not exist twice."""
+    signatures = [node for node in walk(definition) if isinstance(node, ast.arguments)]
+    defaults = [value for each in signatures for value in (*each.defaults, *each.kw_defaults) if value]
+    variables = _class_variables(definition)
+    if any(map(_may_be_mutable, walk(*defaults, *variables.values()))):
+        return True
+    assigned = [node for node in walk(definition) if isinstance(getattr(node, "ctx", None), ast.Store)]
+    owners = (definition.name, "cls", "type(self)", "self.__class__")
+    return any(
+        isinstance(node, ast.Attribute) and node.attr in variables and ast.unparse(node.value) in owners
+        for node in (*tests, *assigned)
+    )
+
+
+def _class_variables(definition: Definition) -> dict[str, ast.expr]:
+    """The members of an enum and the fields of a dataclass or a named tuple are not among them."""
+    if not isinstance(definition, ast.ClassDef) or any(
+        ast.unparse(base).endswith(("Enum", "Flag", "NamedTuple")) for base in definition.bases
+    ):
+        return {}
+    variables = {}
+    for node in definition.body:
+        match node:
+            case ast.Assign([ast.Name(name), *_], value) if not name.startswith("__"):
+                variables[name] = value
+            case ast.AnnAssign(ast.Name(name), annotation, ast.expr() as value):
+                if not definition.decorator_list or "ClassVar" in ast.unparse(annotation):
+                    variables[name] = value
+    return variables
 
 
 def _may_be_mutable(node: ast.AST) -> bool:

@@ -19,6 +19,7 @@ import marshal
 import os
 import signal
 import sys
+import time
 from collections.abc import Iterable
 from types import ModuleType
 
@@ -42,6 +43,9 @@ def main() -> None:
     bridge = start_program() if os.read(0, 1) == APART else None
     job = marshal.loads(sys.stdin.buffer.read())  # compiled, because the time of large tests is not the program's
     os.ftruncate(0, 0)
+    if "__file__" in job.get("names", ()):  # such tests may write files beside it
+        os.symlink(job["program"], "program.py")
+        job["program"] = os.path.abspath("program.py")
     with open(os.dup(1), "wb") as result:
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
         if bridge:
@@ -140,6 +144,7 @@ def scope_apart(job: dict[str, Any], bridge: Bridge) -> tuple[dict[str, Any], ob
     module = new_module(job["program"])
     scope = vars(module)
     scope["__builtins__"] = ProgramNames(program)
+    exchange_changes_around_sleep(bridge)
     for source in (*job["setup"], *(f"import {name}" for name in apart["modules"])):
         exec(compile(source, "starter.py", "exec", dont_inherit=True), scope)
     for name in apart["replaceable"]:
@@ -154,6 +159,18 @@ def scope_apart(job: dict[str, Any], bridge: Bridge) -> tuple[dict[str, Any], ob
     scope["__getattr__"] = imported
     bridge.share(apart["shared"], scope)
     return scope, entry
+
+
+def exchange_changes_around_sleep(bridge: Bridge) -> None:
+    """Tests that sleep may be waiting for a thread of the program to change a value."""
+    plain_sleep = time.sleep
+
+    def sleep(seconds: Any, /) -> None:
+        bridge.exchange_changes()
+        plain_sleep(seconds)
+        bridge.exchange_changes()
+
+    time.sleep = sleep
 
 
 def find(entry: str, scope: dict[str, Any]) -> Any:
