@@ -19,6 +19,7 @@ import zmq
 from gvm_stream.broker.resume.allowed_changes import (
     SPOOL,
     check_resume,
+    committed_batches,
     done_notice,
     fixed_changes,
     read_config,
@@ -194,6 +195,7 @@ def supervise(
     appended to its log. Producers with vLLM are forks of `vllm_server`."""
     changes, placements = start
     folder = Path(config.run.dir)
+    resumed_after = committed_batches(folder) if resume else None
     # On a resume, this file becomes config.json only after the allocator has checked that the run can continue with it.
     settings = folder / ("resumed.json" if resume else "config.json")
     write_atomically(settings, written(config))
@@ -244,7 +246,7 @@ def supervise(
         if refused and not resume and not (folder / SPOOL).exists():
             _clear(folder)
         begun = config.stream.spool and (folder / SPOOL).parent.exists() and not refused
-        raise error(f"{problem}; {recovery_advice(config, folder, wording)}" if begun else problem)
+        raise error(f"{problem}; {recovery_advice(config, folder, wording, resumed_after)}" if begun else problem)
     report = json.loads(report_path.read_text())
     try:
         from gvm_stream.runner.display.report.page import render  # matplotlib is slow, and checks its variables
