@@ -69,7 +69,7 @@ def _saved(tools: object, path: Path) -> tuple[dict[str, object], str]:
 def _write(argument: str, functions: dict[str, Tool], path: Path) -> str:
     """Write functions to `path`, and return their checksum."""
     try:
-        source, checksum = save_functions(functions, path.parent)
+        source, checksum = save_functions(functions)
     except ConfigError as error:
         reason = error.args[0].removeprefix("reward ").replace("the verifier's", "other")
         raise ConfigError(reason if argument in functions else f"{argument}: {reason}") from error

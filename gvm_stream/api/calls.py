@@ -19,6 +19,7 @@ from gvm_stream.broker.fingerprints.fingerprint import CODE, Fingerprint, file_c
 from gvm_stream.broker.fingerprints.sources import source_fingerprint
 from gvm_stream.broker.resume.allowed_changes import FIXED, SPOOL, changes, read_config, unfinished_notice
 from gvm_stream.common.files import INPUTS, checkpoint_folders, numbered_folders
+from gvm_stream.common.private_files import keyed, same_checksum
 from gvm_stream.config import BUDGETS, Config
 from gvm_stream.config.credentials import referenced
 from gvm_stream.config.data import prompt_sources
@@ -51,7 +52,7 @@ class CallRecord(msgspec.Struct, frozen=True):
     keys: dict[str, Any]
     """The keys that were given, with checksums in the place of models and data."""
     code: str
-    """Checksum of the reward functions."""
+    """Checksum of the reward functions, which is `keyed` unless an earlier release has recorded it."""
     version: int = 0
     """Version of the translation from arguments to keys; see `api/migrate.py`."""
     reward: Fingerprint | None = None
@@ -78,7 +79,10 @@ def own_run(given: Translated, wanted: Path) -> tuple[CallRecord, Match | None]:
         given.notes += _unfinished_run(call, given.keys, wanted).splitlines()
         return call, None
     match = _find_run(call, given.keys, wanted, given.checkpoint)
-    if match and (before := match.before) and before.version < VERSION:
+    before = match.before if match else None
+    if before and same_checksum(call.code, before.code):  # the journal of an earlier release knows the reward by it
+        call = msgspec.structs.replace(call, code=before.code)
+    if before and before.version < VERSION:
         now, given.keys = given.keys, as_recorded(given.keys, before.keys, given.own)
         if kept := ", ".join(key for key in now | given.keys if now.get(key) != given.keys.get(key)):
             given.notes.append(f"An earlier release has begun this run, which therefore keeps its own {kept}.")
@@ -97,7 +101,8 @@ def call_of(keys: Mapping[str, object], code: str, wanted: Path, own: Iterable[s
             found[key] = f"{INPUTS}/{Path(value).name}"
         elif os.path.exists(value):
             found[key] = OF_FILE + file_checksum(Path(value), model=key == "model.path")
-    return CallRecord(wanted.name, found, code, VERSION, source_fingerprint(_code_paths(keys)), frozenset(own))
+    reward = source_fingerprint(_code_paths(keys))
+    return CallRecord(wanted.name, found, code and keyed(code), VERSION, reward, frozenset(own))
 
 
 def in_folder(keys: Mapping[str, object], folder: Path) -> dict[str, object]:
@@ -271,4 +276,6 @@ def _code_paths(keys: Mapping[str, object]) -> Iterator[str]:
 
 
 def _has_other_code(call: CallRecord, before: CallRecord) -> bool:
-    return bool(call.reward.changed(before.reward)) if call.reward and before.reward else call.code != before.code
+    if call.reward and before.reward:
+        return bool(call.reward.changed(before.reward))
+    return not same_checksum(call.code, before.code)

@@ -1,14 +1,13 @@
-"""Saves functions of a script or notebook as a Python file, from which other processes load them.
+"""Saves functions of a script or notebook for the other processes of a run.
 
 cloudpickle saves what the script defines by value, and everything else by its import path. This module adds what makes
 a function behave there as in the script: caches, locks and log files of its own, names that it looks up at run time,
-the values that the script has set in its own modules, and its settings of libraries. The file needs nothing of
-gvm-stream, and reads the functions' secrets from the environment.
+the values that the script has set in its own modules, and its settings of libraries. All of that is kept
+outside the run directory (see `common/saved_functions.py`), but for keys in the environment, which are read again.
 """
 
 from __future__ import annotations
 
-import base64
 import dis
 import functools
 import io
@@ -32,23 +31,21 @@ import cloudpickle
 import msgspec
 import xxhash
 
-from gvm_stream.api.environment_values import LOADER, EnvironmentValues
+from gvm_stream.api.environment_values import LOADER, EnvironmentValues, encoded_keys
+from gvm_stream.api.held_secrets import SecretFinder
 from gvm_stream.api.library_settings import patches, settings_code
 from gvm_stream.broker.fingerprints.bytecode import nested_codes
 from gvm_stream.broker.fingerprints.objects import LOOK_UPS, functions_fingerprint
-from gvm_stream.broker.fingerprints.sources import MARK
 from gvm_stream.common.credentials import with_references
-from gvm_stream.common.files import write_atomically
-from gvm_stream.common.user_code import NEEDS, SAVED, is_local
+from gvm_stream.common.saved_functions import Saved, keep
+from gvm_stream.common.user_code import is_local
 from gvm_stream.errors import ConfigError
 
-SOURCE = """{header}
-
-import base64
+SOURCE = """
 import contextlib
+import hashlib
 import io
 import os
-import pathlib
 import pickle
 import sys
 
@@ -59,14 +56,15 @@ import cloudpickle
 _first, _last = {first!r}, {last!r}
 sys.path[:] = dict.fromkeys([*_first, *sys.path, *_last])
 _imported = set(sys.modules)
-_saved = _Unpickler(io.BytesIO({content}))
+_saved = _Unpickler(io.BytesIO(_objects))
 _functions = _saved.load()
 _saved.needs_variables = False  # no function names what follows
 _of_script, _looked_up, _values = _saved.load()
 del _saved
-for _module, _owner, _name, _content in _values:
+for _module, _owner, _name, _content, _keys in _values:
     _own = None
-    if _module not in _imported:  # as the script had it, if an import gives something else
+    # As the script had it, if an import gives something else. Only the import knows a key that has changed since.
+    if _module not in _imported and _unchanged(_keys):
         with contextlib.suppress(Exception):
             _own = cloudpickle.dumps(getattr(_owner, _name))
         with contextlib.suppress(Exception):
@@ -94,15 +92,15 @@ FRESH: Mapping[type, Callable[[], object]] = {
 
 class SavedFunctions(NamedTuple):
     source: bytes
+    """Content of the file that stands for the functions in the run directory."""
     checksum: str
     """Checksum of the code and its scalar constants, which is all that runs of earlier releases have."""
 
 
-def save_functions(functions: Mapping[str, Callable[..., object]], folder: Path | None = None) -> SavedFunctions:
-    """Return the file that defines these names. If they refer to much, such as a model, that is written to `folder`,
-    where the file has to be. Raise ConfigError if a function refers to what cannot be saved."""
-    content, environment = io.BytesIO(), EnvironmentValues()
-    pickler = _ScriptPickler(content, environment)
+def save_functions(functions: Mapping[str, Callable[..., object]]) -> SavedFunctions:
+    """Store functions under these names. Raise ConfigError if one refers to what cannot be saved."""
+    content, environment, finder = io.BytesIO(), EnvironmentValues(), SecretFinder()
+    pickler = _ScriptPickler(content, environment, finder)
     try:
         pickler.dump(dict(functions))
     except Exception as error:  # raised by whatever the functions refer to
@@ -111,39 +109,33 @@ def save_functions(functions: Mapping[str, Callable[..., object]], folder: Path 
             f"{_bad_variable(pickler)}: {error}; "
             "make such objects in a function with @functools.cache, or in a module of their own"
         ) from error
-    needed = " ".join(sorted(environment.used))
+    needed = set(environment.used)
     modules = _with_imported(pickler.modules, pickler.functions)
-    values = [(module.__name__, *variable) for module in modules for variable in _variables(module, environment)]
+    pickled = functools.partial(_pickled, environment=environment, finder=finder)
+    values = [(module.__name__, *variable) for module in modules for variable in _variables(module, pickled)]
     scalars = (getattr(owner, name) for _, owner, name, _ in values)
     facts = [*pickler.facts, *map(repr, filter(_is_scalar, scalars))]
     facts += [Path(file).read_text(errors="replace") for file in _files(modules)]
     script = vars(sys.modules["__main__"])
     of_script = next((one for one in pickler.functions if one.__globals__ is script), None)
     looked_up = dict(_small_names(script, pickler.packages)) if pickler.looks_up else {}
-    pickler.dump((of_script, looked_up, values))
-    if variable := environment.left_in(content.getvalue()):
-        raise ConfigError(
-            f"reward {', '.join(functions)} holds the value of the environment variable {variable} encoded or in "
-            "part, and the run would save that; expected the value as it is, which the function may then encode"
-        )
-    first, last = _import_path()
-    if folder and content.tell() > SMALL_BYTES:
-        name = f"objects-{xxhash.xxh3_64_hexdigest(content.getbuffer())}.pickle"
-        write_atomically(folder / name, content.getvalue())
-        saved = f"pathlib.Path(__file__).with_name({name!r}).read_bytes()"
-    else:
-        saved = f"base64.b64decode({base64.b64encode(content.getvalue())!r})"
+    pickler.dump((of_script, looked_up, [(*value, encoded_keys(value[-1])) for value in values]))
+    for function in pickler.functions:
+        finder.add(dict(referred_to(function)))
+    for _, owner, name, _ in values:
+        finder.add({name: getattr(owner, name)})
     if patched := sorted(patches(pickler.libraries)):
         sys.stderr.write(
             f"warning: the script has replaced {', '.join(patched)}, and patches of libraries do not reach the "
             f"processes that run {', '.join(functions)}; apply them inside the function\n"
         )
     settings = textwrap.indent(settings_code(pickler.packages), "    ")
-    header = f"{SAVED}\n{MARK}{with_references(msgspec.json.encode(functions_fingerprint(functions)).decode())}"
-    header += f"\n{NEEDS}{needed}" if needed else ""
-    source = SOURCE.format(header=header, loader=LOADER, first=first, last=last, content=saved, settings=settings)
+    first, last = _import_path()
+    source = SOURCE.format(loader=LOADER, first=first, last=last, settings=settings)
+    fingerprint = msgspec.json.encode(functions_fingerprint(functions), order="deterministic")
+    stub = keep(Saved(source.encode(), content.getvalue(), fingerprint, finder.found()), needed)
     checksum = xxhash.xxh3_64_hexdigest(repr(sorted(map(with_references, facts))).encode())
-    return SavedFunctions(source.encode(), checksum)
+    return SavedFunctions(stub, checksum)
 
 
 @dataclass
@@ -158,14 +150,19 @@ class _Called:
 
 
 class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
-    """Pickler that saves no secret of the environment."""
+    """Pickler that saves the keys of the environment by their names, and shows all other values to `finder`."""
 
-    def __init__(self, file: io.BytesIO, environment: EnvironmentValues | None = None) -> None:
+    def __init__(
+        self, file: io.BytesIO, environment: EnvironmentValues | None = None, finder: SecretFinder | None = None
+    ) -> None:
         super().__init__(file)
-        self._environment = environment
+        self._environment, self._finder = environment, finder
 
     def persistent_id(self, obj: object) -> object:
-        return self._environment.saved(obj) if self._environment else None
+        reference = self._environment.saved(obj) if self._environment else None
+        if self._finder and not reference:
+            self._finder.add(obj)
+        return reference
 
     def reducer_override(self, obj: Any) -> object:  # noqa: ANN401
         return (getattr, (os, "environ")) if obj is os.environ else super().reducer_override(obj)
@@ -174,8 +171,10 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
 class _ScriptPickler(_Pickler):
     """Pickler that records the modules and names that it meets."""
 
-    def __init__(self, file: io.BytesIO, environment: EnvironmentValues | None = None) -> None:
-        super().__init__(file, environment)
+    def __init__(
+        self, file: io.BytesIO, environment: EnvironmentValues | None = None, finder: SecretFinder | None = None
+    ) -> None:
+        super().__init__(file, environment, finder)
         self.functions: list[FunctionType] = []
         self.modules: set[ModuleType] = set()
         """The user's modules that are imported at loading."""
@@ -304,12 +303,11 @@ def _files(modules: list[ModuleType]) -> list[str]:
     return [file for module in modules if (file := module.__file__ or "").endswith(".py") and os.path.isfile(file)]
 
 
-def _variables(module: ModuleType, environment: EnvironmentValues) -> Iterator[tuple[object, str, bytes]]:
+def _variables(module: ModuleType, pickled: Callable[[object], bytes]) -> Iterator[tuple[object, str, bytes]]:
     """Yield the variables of a module and of its classes, which the script may have set: owner, name and pickled value.
     Those that a function sets together with one that is not saved are left out: a flag such as `loaded` would lie."""
     own = {name: value for name, value in vars(module).items() if not name.startswith("__")}
     defined = {name: one for name, one in own.items() if _is_importable(one) and one.__name__ == name}
-    pickled = functools.partial(_pickled, environment=environment)
     saved = {name: pickled(one) for name, one in own.items() if name not in defined and type(one) is not ModuleType}
     kept = {name for name, content in saved.items() if content}
     for one in defined.values():
@@ -322,11 +320,11 @@ def _variables(module: ModuleType, environment: EnvironmentValues) -> Iterator[t
     yield from ((module, name, saved[name]) for name in sorted(kept))
 
 
-def _pickled(value: object, environment: EnvironmentValues) -> bytes:
-    """Return a value as cloudpickle saves it, or nothing if it is too large, unsavable or has an encoded secret."""
+def _pickled(value: object, environment: EnvironmentValues, finder: SecretFinder) -> bytes:
+    """Return a value as cloudpickle saves it, or nothing if it is too large or unsavable."""
     with suppress(Exception):  # raised by the user's object
-        _Pickler(content := _LimitedBuffer(VARIABLE_BYTES), environment).dump(value)
-        return b"" if environment.left_in(content.getvalue()) else content.getvalue()
+        _Pickler(content := _LimitedBuffer(VARIABLE_BYTES), environment, finder).dump(value)
+        return content.getvalue()
     return b""
 
 

@@ -105,7 +105,7 @@ def saved_reward(
             )
     if not weighted:
         raise ConfigError("reward is empty; expected at least one function or verifier")
-    source, code = save_functions(saved, path.parent) if saved else (b"", "")
+    source, code = save_functions(saved) if saved else (b"", "")
     if source:
         write_atomically(path, source)
     files = [Path(part.rpartition(":")[0]) for part, _ in weighted if isinstance(part, str) and ".py:" in part]

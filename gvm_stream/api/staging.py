@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from gvm_stream.common import saved_functions
 from gvm_stream.common.files import INPUTS, write_atomically
 from gvm_stream.errors import StreamError
 from gvm_stream.tasks.images.store import IMAGES
@@ -26,7 +27,11 @@ def staging_folder(output_dir: Path) -> Iterator[Path]:
     near = next(folder for folder in output_dir.parents if os.path.exists(folder))
     usable = near.is_dir() and os.access(near, os.W_OK | os.X_OK)
     with tempfile.TemporaryDirectory(prefix=STAGING, dir=near if usable else None) as folder:
-        yield Path(folder) / INPUTS
+        try:
+            yield Path(folder) / INPUTS
+        finally:
+            for stub in Path(folder, INPUTS).glob("*.py"):  # no run has taken it
+                saved_functions.discard(stub)
 
 
 class InputFiles:
@@ -36,6 +41,7 @@ class InputFiles:
         self.folder = folder / INPUTS
         self._made = [path for path in (self.folder, *self.folder.parents) if not os.path.exists(path)]
         self._added: list[Path] = []
+        self._stubs: list[Path] = []
         self._replaced: dict[Path, tuple[bytes, os.stat_result]] = {}
 
     def take(self, staging: Path) -> None:
@@ -43,6 +49,8 @@ class InputFiles:
         for path in staging.glob("*"):
             if path.suffix == ".py":
                 self.write(path.name, path.read_bytes())
+                self._stubs.append(self.folder / path.name)
+                path.unlink()
             elif path.name == IMAGES and (self.folder / IMAGES).exists():  # of a call that was killed early
                 shutil.copytree(path, self.folder / IMAGES, dirs_exist_ok=True)
             elif not (target := self.folder / path.name).exists():
@@ -62,6 +70,8 @@ class InputFiles:
         write_atomically(path, content)
 
     def undo(self) -> None:
+        for path in self._stubs:
+            saved_functions.discard(path)
         for path, (content, status) in self._replaced.items():
             write_atomically(path, content)
             os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))

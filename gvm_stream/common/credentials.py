@@ -9,7 +9,7 @@ import os
 import re
 from collections.abc import Callable, Iterator, Mapping
 from itertools import pairwise
-from typing import Any, TextIO
+from typing import Any, NamedTuple, TextIO
 from urllib.parse import quote, quote_plus, unquote
 
 HIDDEN = "***"
@@ -39,6 +39,22 @@ _QUERY = re.compile(r"/[^\s/?#]*[?#]\S+")
 """The end of a URL, which errors of HTTP clients quote without the host."""
 _PARAMETER = re.compile(r"(?<=[?&#])([\w.-]+)=([^\s&#\"'\\<>]*[^\s&#\"'\\<>:,.;)])")
 _REFERENCE = re.compile(r"\$\{env:([^{}\s]+)\}")
+_URL = re.compile(r"[\w+]+://[^\s\"',;]+")
+_PART = re.compile(r"""([^\s,;:=|@&"'{}\[\]()]+)(=|["']\s*:)?""")
+"""A member of a list, of JSON or of a connection string, and the mark after it if it is the name of a field."""
+_RUN = re.compile(f"[A-Za-z0-9]{{{LONG},}}")
+_WORD = re.compile(r"[\w+-]+")
+
+
+class HeldSecrets(NamedTuple):
+    """What looks like a secret among the values of a script's functions, which may print it or quote it in an error."""
+
+    texts: set[str]
+    runs: set[str]
+    """Results of `random_runs`. A table of ids has thousands, so they are looked up, and not searched for."""
+
+
+_held = HeldSecrets(set(), set())
 
 
 def is_secret(name: str, value: str) -> bool:
@@ -72,7 +88,11 @@ def looks_random(text: str) -> bool:
     """Return whether a text is one word, with `LONG` letters and digits in a row as no language has them."""
     if len(text.removeprefix("Bearer ").split()) > 1:
         return False
-    return any(map(_is_mixed, re.findall(f"[A-Za-z0-9]{{{LONG},}}", text)))
+    return bool(random_runs(text))
+
+
+def random_runs(text: str) -> list[str]:
+    return [run for run in _RUN.findall(text) if _is_mixed(run)]
 
 
 def _is_mixed(run: str) -> bool:
@@ -105,16 +125,35 @@ def _secret_variables(environment: tuple[tuple[str, str], ...]) -> dict[str, str
 
 
 @functools.lru_cache(maxsize=256)
+def parts_of(secret: str) -> tuple[str, ...]:
+    """Return what a script may take out of a secret: keys of a list, values of JSON, the password of a URL."""
+    members = _PART.findall(_URL.sub(" ", secret))
+    values = [member for member, is_name in members if not is_name or looks_random(member)]
+    return tuple(part for part in (*url_secrets(secret), *values) if _stands_out(part))
+
+
+@functools.lru_cache(maxsize=1024)
 def spellings(secret: str) -> tuple[str, ...]:
-    """Return a secret as it is, and as it stands in a URL, in JSON and in base64, followed by the password in it."""
-    content = os.fsencode(secret)
-    in_urls = quote(content), quote(content, safe=""), quote_plus(content), unquote(secret)
-    found = [secret, *in_urls, json.dumps(secret)[1:-1]]
-    for start in range(3):  # base64 takes three bytes at a time, so what precedes the secret matters
+    """Return a secret and its parts as they are, and as they stand in a URL, in JSON and in base64. Longest first."""
+    parts = parts_of(secret)
+    found = {encoded for text in (secret, *parts) for encoded in _encodings(text)}
+    found.update(run for part in parts for run in random_runs(part))  # what is left without a prefix
+    return tuple(sorted((one for one in found if len(one) >= SHORTEST), key=lambda one: (-len(one), one)))
+
+
+def _encodings(text: str) -> Iterator[str]:
+    content = os.fsencode(text)
+    yield from (text, quote(content), quote(content, safe=""), quote_plus(content), unquote(text))
+    yield json.dumps(text)[1:-1]
+    for start in range(3):  # base64 takes three bytes at a time, so what precedes the text matters
         whole = (len(content) - start) // 3 * 3
-        found.append(base64.b64encode(content[start : start + whole]).decode())
-    found += filter(_stands_out, url_secrets(secret))
-    return tuple(one for one in dict.fromkeys(found) if len(one) >= SHORTEST)
+        yield base64.b64encode(content[start : start + whole]).decode()
+
+
+def hide_too(held: HeldSecrets) -> None:
+    """Have `hidden` leave these out in this process. Results keep them, since they may as well be data."""
+    _held.texts.update(held.texts)
+    _held.runs.update(held.runs)
 
 
 def without_values(text: str, *others: str) -> str:
@@ -126,12 +165,16 @@ def without_values(text: str, *others: str) -> str:
 
 
 def hidden(text: str, *others: str) -> str:
-    """Return the text of `without_values`, also without the passwords and tokens of its URLs."""
+    """Return the text of `without_values`, also without the secrets of its URLs and those of `hide_too`."""
+
+    def word(found: re.Match[str]) -> str:
+        return found[0] if _held.runs.isdisjoint(_RUN.findall(found[0])) else HIDDEN
 
     def parameter(found: re.Match[str]) -> str:
         return f"{found[1]}={HIDDEN}" if _is_token(*found.groups()) else found[0]
 
-    text = _USER.sub(HIDDEN, without_values(text, *others))
+    text = without_values(text, *others, *sorted(_held.texts, key=len, reverse=True))
+    text = _USER.sub(HIDDEN, _WORD.sub(word, text) if _held.runs else text)
     return _QUERY.sub(lambda query: _PARAMETER.sub(parameter, query[0]), text)
 
 

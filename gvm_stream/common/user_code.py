@@ -12,26 +12,18 @@ import uuid
 from collections.abc import Mapping
 from contextlib import suppress
 from importlib.machinery import PathFinder
-from itertools import islice
 from pathlib import Path
 from types import ModuleType
 from typing import Any, TypeVar
 
 import msgspec
 
+from gvm_stream.common import saved_functions
 from gvm_stream.common.credentials import map_texts, split_at_references
-from gvm_stream.common.migrate import run_saved
 from gvm_stream.errors import ConfigError
 
 T = TypeVar("T")
 S = TypeVar("S", bound=msgspec.Struct)
-
-
-SAVED = '"""The reward functions of this run, as gvm_stream.train has saved them."""'
-"""First line of the file that `train` writes. It is no module of the user, and must not take the place of one."""
-
-NEEDS = "# needs the environment variables: "
-"""Prefix of the line in which a file that `train` has saved names the variables that its functions hold."""
 
 _imported: dict[str, tuple[str, int]] = {}
 """The user's modules that were imported here, by name, with their file and the time of its last change."""
@@ -54,6 +46,8 @@ def import_path(path: str) -> object:
         )
         for attribute in name.split("."):
             found = getattr(found, attribute)
+    except ConfigError as error:
+        raise NotImportable(str(error)) from error
     except Exception as error:  # importing runs the user's code, which may raise anything
         raise NotImportable(f"{type(error).__name__}: {error}") from error
     finally:
@@ -114,21 +108,16 @@ def with_options(kind: type[S], name: str, key: str, options: dict[str, Any]) ->
 
 
 def require_variables(settings: object) -> None:
-    """Raise ConfigError if the settings name a function that `train` has saved, and it holds a variable that is not
-    set. A run would otherwise start, and wait for the reward."""
+    """Raise ConfigError if the settings name a function that `train` has saved, and this user lacks it or an
+    environment variable that it holds. A run would otherwise start, and wait for the reward."""
     for file in sorted({*re.findall(r'"([^"]+\.py):', msgspec.json.encode(settings).decode())}):
-        with suppress(OSError), open(file, errors="replace") as lines:  # whoever imports it will say what is wrong
-            needed = next((line.removeprefix(NEEDS) for line in islice(lines, 8) if line.startswith(NEEDS)), "")
-            with_secrets({name: f"${{env:{name}}}" for name in needed.split()}, file)
+        saved_functions.require(Path(file))
 
 
 def with_secrets(options: Mapping[str, Any], key: str) -> dict[str, Any]:
     """Return the `options` of `key` with the value of each ${env:NAME}. Raise ConfigError if one has none."""
 
-    def value_of(variable: str) -> str:
-        if not (value := os.environ.get(variable, "").strip()):
-            raise ConfigError(f"{key} needs the environment variable {variable}, which is not set")
-        return value
+    value_of = functools.partial(saved_functions.variable_value, needed_by=key)
 
     def filled(text: str) -> str:
         return "".join(value_of(part) if at % 2 else part for at, part in enumerate(split_at_references(text)))
@@ -142,10 +131,10 @@ def _import_file(file: Path) -> ModuleType:
     if not file.is_file():
         raise FileNotFoundError(f"there is no file {file}")
     name = f"_user_file_{uuid.uuid4().hex}"
-    if (source := file.read_bytes()).startswith(SAVED.encode()):
+    if file.read_bytes().startswith(saved_functions.SAVED.encode()):
         saved = ModuleType(name)
         saved.__file__ = str(file)
-        run_saved(source, str(file), vars(saved))
+        saved_functions.run(file, vars(saved))
         return saved
     if str(file.parent) not in sys.path:
         sys.path.append(str(file.parent))

@@ -19,6 +19,7 @@ import msgspec
 import psutil
 from anyio.streams.buffered import BufferedByteReceiveStream
 
+from gvm_stream.common.private_folders import TEMPORARY_ROOT
 from gvm_stream.common.processes.program import module_command
 from gvm_stream.common.processes.system import available_memory
 from gvm_stream.config import VerifierSection
@@ -205,6 +206,7 @@ class Template:
         environment = os.environ | {
             "PYTHONPATH": os.pathsep.join(filter(None, sys.path)),
             "TMPDIR": self._folder.name,  # files that killed workers leave are removed with the pool
+            TEMPORARY_ROOT: os.environ.get(TEMPORARY_ROOT) or tempfile.gettempdir(),
         }
         command = [*module_command("gvm_stream.verify.worker", environment), self._address, self._log]
         process = await anyio.open_process(

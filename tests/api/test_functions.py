@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import base64
 import datetime
 import importlib
 import json
 import os
-import re
 import subprocess
 import sys
 from decimal import Decimal
@@ -18,6 +16,7 @@ import pytest
 from transformers import AutoTokenizer
 
 from gvm_stream.api.data_keys import data_source
+from gvm_stream.common import saved_functions
 from gvm_stream.config import DataSection, VerifierSection
 from gvm_stream.errors import ConfigError
 from gvm_stream.tasks.data.prompt_store import load_prompt_set
@@ -181,8 +180,7 @@ def test_a_key_that_a_module_reads_from_the_environment_is_not_saved(tmp_path, m
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setenv("KEY", secret := "k" * 30)
     keys = reward_keys(importlib.import_module("judged").key, tmp_path / "run" / "rewards.py")
-    (content,) = re.findall(r"b64decode\(b'(.*)'", (tmp_path / "run" / "rewards.py").read_text())
-    assert secret.encode() not in base64.b64decode(content)
+    assert secret not in repr(saved_functions.read(tmp_path / "run" / "rewards.py"))
     monkeypatch.setenv("KEY", "r" * 20)
     assert python(tmp_path, "-c", JUDGE, keys["function"]) == {"key": 20}
 

@@ -85,6 +85,27 @@ def test_a_password_is_hidden_as_a_url_of_a_database_spells_it(monkeypatch):
     assert hidden(quote(password, safe="")) == "***"
 
 
+@pytest.mark.parametrize(
+    "value",
+    [
+        "other-key-1,KEY",
+        "me:KEY",
+        '{"client_email_1": "me", "password": "KEY"}',
+        "Server=db;Password=KEY;client_email_1=me",
+        "Bearer KEY",
+        "https://me:KEY@host/a,https://host/b",
+    ],
+)
+def test_a_part_of_a_variable_is_hidden_but_not_the_names_of_its_fields(monkeypatch, value):
+    monkeypatch.setenv("MY_CREDENTIALS", value.replace("KEY", "hunter2-again"))
+    assert hidden("client_email_1 has hunter2-again") == "client_email_1 has ***"
+
+
+def test_a_key_is_hidden_without_its_prefix(monkeypatch):
+    monkeypatch.setenv("MY_KEY", SECRET)
+    assert hidden(SECRET.removeprefix("made-up-")) == "***"
+
+
 def test_a_tool_tells_the_model_no_secret_and_all_else(monkeypatch):
     monkeypatch.setenv("MY_KEY", SECRET)
     assert result_text("search", f"{SECRET} found http://host/a?key=sol") == "*** found http://host/a?key=sol"

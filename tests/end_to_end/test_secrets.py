@@ -2,11 +2,13 @@
 
 import json
 import os
+import shutil
 
 import pytest
 
 import gvm_stream
 from gvm_stream.commands.cli import main
+from gvm_stream.common.private_folders import TEMPORARY_ROOT
 from gvm_stream.errors import ConfigError
 from tests.support import ROOT, forks
 from tests.support.made_up_secret import ROTATED, SECRET, files_with_secret, server
@@ -79,3 +81,35 @@ def test_a_call_with_a_token_in_its_url_leaves_nothing(tmp_path):
     with pytest.raises(ConfigError, match=r"verifier.http.url .* holds a key, token or password"):
         train(tmp_path, "http", {"verifier.http.url": f"http://127.0.0.1:1/score?token={SECRET}"})
     assert list(tmp_path.iterdir()) == []
+
+
+OF_SCRIPT = """
+def reward(response):
+    print("asking with", HELD)
+    if hash(response) % 32 == 0:
+        raise RuntimeError(f"the service refuses {HELD}")
+    return {"score": len(response) % 2, "reason": f"asked with {HELD}"}
+"""
+
+
+@pytest.mark.essential
+@forks.quick_start()
+def test_a_run_can_be_shared_and_its_user_can_still_resume_and_evaluate_it(tmp_path, capsys):
+    (tmp_path / "no home").touch()
+    os.environ["XDG_STATE_HOME"] = str(tmp_path / "no home")  # `quick_start` restores the variables
+    os.environ[TEMPORARY_ROOT] = str(tmp_path)
+    exec(OF_SCRIPT, script := {"HELD": [SECRET], "__name__": "__main__"})
+    keys = {"eval.prompts": 8, "eval.samples": 1}
+    run = train(tmp_path, script["reward"], keys, recipe="grpo", steps=1).run_dir.rename(tmp_path / "moved")
+    resume = ["run", f"--resume={run}", f"--stream.address={free_address()}"]
+    assert (main([*resume, "--run.steps=2"]), main(["eval", str(run)])) == (0, 0)
+    assert "the reward has changed" not in "".join(capsys.readouterr())
+    assert files_with_secret(run) == []
+    assert "asked with [&#39;***&#39;]" in (run / "report.html").read_text()
+
+    shutil.rmtree(tmp_path / f"gvm-stream-functions-{os.geteuid()}")
+    for command in ([*resume, "--run.steps=3"], ["eval", str(run)]):
+        assert main(command) == 2
+        assert "the run lacks the functions of" in capsys.readouterr().err
+    for command in (["report"], ["rollouts"], ["compare", str(run)], ["export", str(tmp_path / "model")]):
+        assert main([command[0], str(run), *command[1:]]) == 0, capsys.readouterr().err

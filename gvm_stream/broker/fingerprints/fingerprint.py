@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Container
 from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 import xxhash
 
+from gvm_stream.common.private_files import keyed, same_checksum
+
 CODE = "the code of the reward functions or tools or of the agent"
+OTHER_KEY = "the functions (which were last saved by another user, or with another home)"
 OF_MODEL = (".safetensors", ".bin", ".json", ".jinja", ".model")
 BLOCK, BLOCKS = 1 << 16, 256
 """Size in bytes and number of the evenly spread blocks that are read of a model file. Training changes nearly all."""
@@ -30,14 +34,25 @@ class Fingerprint(msgspec.Struct):
             own.update({name: checksum_of(own.get(name), checksum) for name, checksum in more.items()})
         self.unknown |= other.unknown
 
+    def apply_key(self, but: Container[str] = ()) -> None:
+        """Make the checksums `keyed`, so that the run directory lets nobody guess a short secret behind one."""
+        for checksums in (self.parts, self.state):
+            checksums.update({name: keyed(checksum) for name, checksum in checksums.items() if name not in but})
+
     def changed(self, before: Fingerprint) -> list[str]:
         """Return the names of the parts that have changed."""
-        return [name for name, checksum in self.parts.items() if before.parts.get(name, checksum) != checksum]
+        return [name for name, same in _compared(self.parts, before.parts).items() if same is False]
 
     def uncertain(self, before: Fingerprint) -> list[str]:
         """Return the names of what may have changed."""
-        differing = {name for name, checksum in self.state.items() if before.state.get(name, checksum) != checksum}
+        differing = {name for name, same in _compared(self.state, before.state).items() if same is False}
+        if None in _compared(self.parts, before.parts).values():
+            differing.add(OTHER_KEY)
         return sorted(self.unknown | differing | (self.parts.keys() ^ before.parts.keys()))
+
+
+def _compared(now: dict[str, str], before: dict[str, str]) -> dict[str, bool | None]:
+    return {name: same_checksum(checksum, before[name]) for name, checksum in now.items() if name in before}
 
 
 class References(msgspec.Struct):

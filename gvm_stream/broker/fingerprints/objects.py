@@ -36,7 +36,7 @@ from gvm_stream.broker.fingerprints.bytecode import (
 from gvm_stream.broker.fingerprints.fingerprint import Fingerprint, References, checksum_of
 from gvm_stream.broker.fingerprints.references import references_of
 from gvm_stream.broker.fingerprints.sources import find_module
-from gvm_stream.common.credentials import secret_variables
+from gvm_stream.common.credentials import parts_of, secret_variables
 from gvm_stream.common.user_code import is_local
 
 FUNCTIONS = "the script's functions or the values that they read (as compiled by Python {}.{})".format(
@@ -68,7 +68,13 @@ class _Walk:
         """`survey` is a first walk, which has found all code."""
         self._survey, self._changing = survey, survey.changing() if survey else set()
         self._keys = constant_keys(survey.scoring_codes() if survey else ())
-        self._secrets = secret_variables()
+        self._variables = variables = secret_variables()
+        self._secrets = [
+            *variables.items(),
+            *((name, part) for name in variables for part in parts_of(variables[name])),
+        ]
+        self._owners: dict[str, str] = survey._owners if survey else {}
+        """The variables in which the code looks up a constant key, by that key."""
         self._seen: dict[int, tuple[object, str]] = {}
         """Checksums by id. The objects are kept so that no id is used twice."""
         self._functions: list[FunctionType] = []
@@ -94,7 +100,7 @@ class _Walk:
         if "mpmath" in self._names and (mpmath := sys.modules.get("mpmath")):
             found.parts["the precision of mpmath"] = checksum_of(mpmath.mp.prec)
         for name, value, reason in self._state:
-            found.add(Fingerprint(state={f"`{name}` (which {reason})": self._checksum(value, name)}))
+            found.add(Fingerprint(state={f"{self._label(name)} (which {reason})": self._checksum(value, name)}))
 
     def scoring_codes(self) -> list[CodeType]:
         return [one.__code__ for one in self._functions if id(one) not in self._methods or one.__name__ in self._called]
@@ -125,9 +131,9 @@ class _Walk:
             if "{" in text:
                 self._called.update(".".join(FORMAT_FIELD.findall(text)).split("."))
             named = self._with_names(text)
-            return named if named != text and named in self._secrets else repr(named)
+            return named if named != text and named in self._variables else repr(named)
         if type(value) is bytes:
-            for variable, secret in self._secrets.items():
+            for variable, secret in self._secrets:
                 value = value.replace(os.fsencode(secret), os.fsencode(variable))
             return xxhash.xxh3_64_hexdigest(value)
         if id(value) not in self._seen:
@@ -139,9 +145,13 @@ class _Walk:
             self._seen[id(value)] = value, checksum_of(type(value).__name__, content)
         return self._seen[id(value)][1]
 
+    def _label(self, name: str) -> str:
+        """Return a name for messages. These are stored in the run directory, so the key of a dict is left out."""
+        return f"`{self._owners[name]}[...]`" if name in self._owners else f"`{name}`"
+
     def _with_names(self, text: str) -> str:
         """Return a text with the names of variables in the place of their secrets. A new key makes no other reward."""
-        for variable, secret in self._secrets.items():
+        for variable, secret in self._secrets:
             text = text.replace(secret, variable)
         return text
 
@@ -186,7 +196,7 @@ class _Walk:
             if not self._is_state(Name("key", key), item) and (checksum := self._checksum(item, name)) != default
         ]
         keys = [key for key, _ in pairs]  # their order may come from a set
-        order, state = f"the order of `{name}`", self.fingerprint.state
+        order, state = f"the order of {self._label(name)}", self.fingerprint.state
         if not any(name == one.text for one in self._changing):
             state[order] = checksum_of(state.get(order), keys)
         return sorted(pairs), self._checksum(factory, name)
@@ -225,7 +235,7 @@ class _Walk:
         return self._checksum([list(one) if isinstance(one, Iterator) else one for one in reduced[1:]], name)
 
     def _unknown(self, value: object, name: str) -> object:
-        self.fingerprint.unknown.add(f"`{name}` ({type(value).__name__})")
+        self.fingerprint.unknown.add(f"{self._label(name)} ({type(value).__name__})")
         return None
 
     def _definition(self, value: FunctionType | type | ModuleType, name: str) -> object:
@@ -270,6 +280,8 @@ class _Walk:
             self._modules |= {(str(file), str(root)) for file, root in find_module(module, local=True)}
             if is_local(sys.modules.get(module)):
                 self._imported[module] = sys.modules[module]
+        for path, _ in accesses(code):
+            self._owners |= {step.text: path[0].text for step in path if step.kind == "key"}
         variables, values = function.__globals__ | _enclosed(function), []
         for path in sorted({path for path, _ in accesses(code) if path[0].kind == "variable"}):
             if path[0].text in variables:
@@ -313,9 +325,8 @@ class _Walk:
         """Return a value, but of a dict of options only the entries that the code reads. The others are state."""
         if type(value) is not dict or not (keys := self._keys.get(name)):
             return value
-        self._state += [
-            (f"{name.text}[{key!r}]", one, "no code names") for key, one in value.items() if key not in keys
-        ]
+        if others := {key: one for key, one in value.items() if key not in keys}:
+            self._state.append((f"{name.text}[...]", others, "no code names"))
         return {key: one for key, one in value.items() if key in keys}
 
     def _is_state(self, name: Name, value: object) -> bool:

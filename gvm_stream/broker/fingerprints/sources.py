@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import os
+import stat
 import sys
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
@@ -20,10 +21,11 @@ from gvm_stream.broker.fingerprints.references import (
     references_in,
     texts_in,
 )
-from gvm_stream.common.user_code import SAVED
+from gvm_stream.common import saved_functions
+from gvm_stream.errors import ConfigError
 
 MARK = "# fingerprint: "
-"""Prefix of the line in which a file that `train` has saved holds its `Fingerprint` and `References`."""
+"""Prefix of the line in which a file that an earlier `train` has saved holds its `Fingerprint` and `References`."""
 PARENTS = 3
 """Number of folders above a file that it may have added to `sys.path`."""
 
@@ -32,14 +34,19 @@ def source_fingerprint(paths: Iterable[str], arguments: Collection[str] = ()) ->
     """Return the fingerprint of the objects at these import paths, with the modules that they import from beside them,
     and without comments and layout. `arguments` are texts that they get, which may name files."""
     found, references, sources = Fingerprint(), References(files=named_files(arguments, ())), []
-    waiting, elsewhere = [], set[Path]()
+    waiting, elsewhere, private = [], set[Path](), False
     roots = {Path(root).absolute() for root in (*sys.path, "")}
     for module in _modules(paths):
         waiting += (files := find_module(module))
         found.unknown |= set() if files else {f"{module} (which is not on this machine)"}
     for file, tree in _parsed(waiting):
         if tree is None:
-            saved, more = _saved(file)
+            try:
+                kept = saved_functions.read(file)
+            except ConfigError:
+                return Fingerprint(unknown={f"the functions of {file.name} (which this user lacks)"})
+            private |= kept is not None
+            saved, more = _decoded(kept.fingerprint if kept else _marked_line(file))
             found.add(saved)
             waiting += [(Path(module), Path(root)) for module, root in sorted(more.modules)]
         else:
@@ -56,6 +63,10 @@ def source_fingerprint(paths: Iterable[str], arguments: Collection[str] = ()) ->
     if sources:
         found.parts[CODE] = _joined(sources)
     found.add(references_fingerprint(references))
+    if private:
+        found.apply_key()
+    elif any(map(_is_private, references.files)):
+        found.apply_key(but=[CODE])
     return found
 
 
@@ -79,11 +90,18 @@ def find_module(module: str, *, local: bool = False) -> list[tuple[Path, Path]]:
     return [one for one in found if not (local and (module in sys.builtin_module_names or _is_library(*one)))]
 
 
-def _saved(file: Path) -> tuple[Fingerprint, References]:
-    for line in file.read_bytes().split(b"\n", 2)[1:2]:
-        with suppress(msgspec.DecodeError):
-            return msgspec.json.decode(line.removeprefix(MARK.encode()), type=tuple[Fingerprint, References])
+def _marked_line(file: Path) -> bytes:
+    return file.read_bytes().partition(b"\n")[2].partition(b"\n")[0].removeprefix(MARK.encode())
+
+
+def _decoded(content: bytes) -> tuple[Fingerprint, References]:
+    with suppress(msgspec.DecodeError):
+        return msgspec.json.decode(content, type=tuple[Fingerprint, References])
     return Fingerprint(), References()
+
+
+def _is_private(file: str) -> bool:
+    return os.path.isfile(file) and not os.stat(file).st_mode & stat.S_IROTH
 
 
 def _modules(paths: Iterable[str]) -> list[str]:
@@ -98,7 +116,8 @@ def _parsed(waiting: list[tuple[Path, Path]]) -> Iterator[tuple[Path, ast.Module
             continue
         seen.add(file)
         try:
-            tree = None if (source := file.read_bytes()).startswith(SAVED.encode()) else ast.parse(source)
+            source = file.read_bytes()
+            tree = None if source.startswith(saved_functions.SAVED.encode()) else ast.parse(source)
         except (OSError, SyntaxError, ValueError):  # whoever imports it will say what is wrong
             continue
         if tree and not _is_library(file, root):

@@ -9,13 +9,22 @@ from __future__ import annotations
 
 import logging
 import os
-import stat
+import shutil
 import tempfile
+from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
+import xxhash
 import zmq
 
+from gvm_stream.common.private_folders import (
+    create_parents,
+    exposure,
+    folder_in_home,
+    own_folder_in_home,
+    temporary_folder,
+)
 from gvm_stream.config import StreamSection
 from gvm_stream.errors import ConfigError
 from gvm_stream.stream.protocol.keys import create_keys
@@ -38,57 +47,46 @@ def keys_folder(stream: StreamSection) -> Path | None:
 
 def own_keys() -> Path:
     """Return the folder with the user's own keys, and create it if it is missing. It is in the home, or in the
-    temporary folder if the home cannot keep it private. Raise ConfigError if neither can."""
-    in_home = _place_in_home()
-    if in_home and _create(in_home):
-        if not (problem := _exposure(in_home)):
+    temporary folder if the home cannot keep it private. Once it can, it gets the same keys. Raise ConfigError if
+    neither can."""
+    in_home, temporary = own_folder_in_home("keys"), temporary_folder("keys")
+    if in_home and _create(in_home, _stand_in(temporary)):
+        if not (problem := exposure(in_home)):
             return in_home
         _warn_once(f"the keys in {in_home} are not used, because that folder {problem}; delete it to get new ones")
     advice = "set XDG_STATE_HOME to a folder of your own that can be written, or name keys as stream.keys"
-    try:
-        temporary = Path(tempfile.gettempdir(), f"gvm-stream-keys-{os.geteuid()}")
-    except FileNotFoundError:
-        raise ConfigError(f"neither the home nor a temporary folder can keep your keys: {advice}") from None
-    if problem := _exposure(temporary) if _create(temporary) else "cannot be created":
+    if temporary is None:
+        raise ConfigError(f"neither the home nor a temporary folder can keep your keys: {advice}")
+    if problem := exposure(temporary) if _create(temporary) else "cannot be created":
         raise ConfigError(f"the home cannot keep your keys, and {temporary} {problem}: {advice}")
+    with suppress(OSError):
+        (temporary / _mark()).touch(0o600)
     return temporary
 
 
-def _place_in_home() -> Path | None:
-    """Return None without a home, or if it belongs to another user, as with HOME=/tmp or under `sudo -E`."""
-    state = Path(os.environ.get("XDG_STATE_HOME", ""))
-    if not state.is_absolute():
-        state = Path(os.path.expanduser("~/.local/state"))
-    folder = state / "gvm-stream" / "keys"
-    if not folder.is_absolute():
-        return None
-    nearest = next(parent for parent in folder.parents if os.path.exists(parent))
-    return folder if nearest.stat().st_uid == os.geteuid() else None
+def _mark() -> str:
+    """Return the name of the file which says that the temporary keys have been used in the place of this home's."""
+    return f".for-{xxhash.xxh3_64_hexdigest(os.fsencode(folder_in_home('keys') or ''))}"
 
 
-def _create(folder: Path) -> bool:
-    """Create keys unless something has this name, and return whether something has it now."""
+def _stand_in(temporary: Path | None) -> Path | None:
+    """Return the temporary keys if they have stood in for this home's. A run may still be using them."""
+    return temporary if temporary and os.path.exists(temporary / _mark()) and not exposure(temporary) else None
+
+
+def _create(folder: Path, original: Path | None = None) -> bool:
+    """Create keys, or copy the `original` ones, unless something has this name. Return whether something has it now."""
     if not os.path.lexists(folder):
         try:
-            for parent in reversed(folder.parents):  # whoever could write to one could replace the keys
-                if not parent.exists():
-                    parent.mkdir(0o700, exist_ok=True)
-            create_keys(folder)
+            create_parents(folder)
+            if original:
+                with tempfile.TemporaryDirectory(prefix=".keys-", dir=folder.parent) as parent:
+                    shutil.copytree(original, Path(parent, "keys"), ignore=shutil.ignore_patterns(".*")).rename(folder)
+            else:
+                create_keys(folder)
         except (OSError, ConfigError):  # another process may have been faster
             return os.path.lexists(folder)
     return True
-
-
-def _exposure(folder: Path) -> str:
-    """Return why others may know or have chosen the keys in `folder`, or an empty string."""
-    found = folder.lstat()
-    if found.st_uid != os.geteuid():
-        return f"belongs to another user ({found.st_uid})"
-    if not stat.S_ISDIR(found.st_mode):
-        return "is a link or a file"
-    if found.st_mode & 0o077:
-        return f"is open to other users (mode {stat.S_IMODE(found.st_mode):o})"
-    return ""
 
 
 @cache

@@ -116,6 +116,19 @@ def test_a_read_only_home_leaves_the_temporary_folder(home: Path, temporary: Pat
         assert own_keys() == temporary
 
 
+def test_a_home_that_gets_room_takes_the_keys_that_stood_in_for_it(
+    home: Path, temporary: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (home / ".local").touch()
+    assert own_keys() == temporary
+    (home / ".local").unlink()
+    assert own_keys() == home / IN_HOME
+    assert load_entries(home / IN_HOME) == load_entries(temporary)
+    assert {stat.S_IMODE(path.stat().st_mode) for path in (own_keys(), *own_keys().iterdir())} == {0o700, 0o600}
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "other"))
+    assert load_entries(own_keys()) != load_entries(temporary)
+
+
 def test_no_home_leaves_the_temporary_folder(temporary: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", os.devnull)
     assert own_keys() == temporary
