@@ -10,6 +10,7 @@ import gvm_stream
 from gvm_stream.commands.cli import main
 from gvm_stream.common.private_folders import TEMPORARY_ROOT
 from gvm_stream.errors import ConfigError
+from gvm_stream.verify.reward_function import forget_functions
 from tests.support import ROOT, forks
 from tests.support.made_up_secret import ROTATED, SECRET, files_with_secret, server
 from tests.support.stream_processes import free_address
@@ -108,6 +109,7 @@ def test_a_run_can_be_shared_and_its_user_can_still_resume_and_evaluate_it(tmp_p
     assert "asked with [&#39;***&#39;]" in (run / "report.html").read_text()
 
     shutil.rmtree(tmp_path / f"gvm-stream-functions-{os.geteuid()}")
+    forget_functions()  # another user has another process
     for command in ([*resume, "--run.steps=3"], ["eval", str(run)]):
         assert main(command) == 2
         assert "the run lacks the functions of" in capsys.readouterr().err
