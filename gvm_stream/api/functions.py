@@ -37,7 +37,7 @@ from gvm_stream.api.library_settings import patches, settings_code
 from gvm_stream.broker.fingerprints.bytecode import nested_codes
 from gvm_stream.broker.fingerprints.objects import LOOK_UPS, functions_fingerprint
 from gvm_stream.common.credentials import with_references
-from gvm_stream.common.saved_functions import Saved, keep
+from gvm_stream.common.saved_functions import KeptFunctions, keep
 from gvm_stream.common.user_code import is_local
 from gvm_stream.errors import ConfigError
 
@@ -133,7 +133,7 @@ def save_functions(functions: Mapping[str, Callable[..., object]]) -> SavedFunct
     first, last = _import_path()
     source = SOURCE.format(loader=LOADER, first=first, last=last, settings=settings)
     fingerprint = msgspec.json.encode(functions_fingerprint(functions), order="deterministic")
-    stub = keep(Saved(source.encode(), content.getvalue(), fingerprint, finder.found()), needed)
+    stub = keep(KeptFunctions(source.encode(), fingerprint, finder.found()), content.getvalue(), needed)
     checksum = xxhash.xxh3_64_hexdigest(repr(sorted(map(with_references, facts))).encode())
     return SavedFunctions(stub, checksum)
 

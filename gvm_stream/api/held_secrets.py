@@ -31,5 +31,5 @@ class SecretFinder:
     def found(self) -> HeldSecrets:
         """Return what has been found, but not the keys of the environment, which are hidden anyway and never saved."""
         named = ((name, text) for name, texts in self._named.items() if len(texts) <= MAX_VALUES for text in texts)
-        texts = {text for name, text in named if is_secret(name, text)}
-        return HeldSecrets({text for text in texts if not has_secret(text.encode(errors="replace"))}, self._runs)
+        secrets = {text.encode(errors="replace") for name, text in named if is_secret(name, text)}
+        return HeldSecrets({secret.decode() for secret in secrets if not has_secret(secret)}, self._runs)

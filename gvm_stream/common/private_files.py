@@ -1,8 +1,8 @@
 """Keeps files of a run outside its directory, where only the user can read them.
 
-A file never changes, and its name begins with the SHA-256 of its content. So a copy of it is as good on any host, and
-runs cannot disturb each other. A run directory may have been moved or copied, so no file of a run that has started is
-ever deleted. Reading sets the time of a file, by which the user can find those that are no longer needed.
+A file never changes, and its name begins with a cryptographic hash of its content. So a copy of it is as good on any
+host, and runs cannot disturb each other. A run directory may have been moved or copied, so no file of a run that has
+started is ever deleted. Reading sets the time of a file, by which the user can find those that are no longer needed.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import secrets
 import tempfile
 from collections.abc import Callable
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 
 from gvm_stream.common.private_folders import (
@@ -37,7 +38,7 @@ KEYED = "@"
 
 def keep(content: bytes) -> str:
     """Store content that cannot be guessed, and return its name. Raise ConfigError if there is no place for it."""
-    digest = hashlib.sha256(content).hexdigest()
+    digest = _digest(content)
     name = f"{digest}-{secrets.token_hex(4)}"
 
     def write(folder: Path) -> None:
@@ -48,11 +49,7 @@ def keep(content: bytes) -> str:
         return _write_new(folder / name, content)
 
     if (folder := _write_somewhere(write)) == temporary_folder(FOLDER):
-        log.warning(
-            "the home cannot keep the script's functions, so they are in %s; once that folder is gone, only the "
-            "script can resume the run",
-            folder,
-        )
+        _warn_once(folder)
     return name
 
 
@@ -69,7 +66,7 @@ def read(name: str) -> bytes | None:
         os.utime(file)
     with suppress(OSError):
         content = file.read_bytes()
-        return content if name.startswith(hashlib.sha256(content).hexdigest()) else None
+        return content if name.startswith(_digest(content)) else None
     return None
 
 
@@ -92,6 +89,19 @@ def same_checksum(one: str, other: str) -> bool | None:
     if KEYED in one + other:
         one, other = keyed(one), keyed(other)
     return one == other if one.partition(KEYED)[2] == other.partition(KEYED)[2] else None
+
+
+def _digest(content: bytes) -> str:
+    return hashlib.sha256(content).hexdigest()[:32]
+
+
+@cache
+def _warn_once(folder: Path) -> None:
+    log.warning(
+        "the home cannot keep the script's functions, so they are in %s; once that folder is gone, only the script can "
+        "resume the run",
+        folder,
+    )
 
 
 def _key() -> bytes:

@@ -1,7 +1,7 @@
 """The functions that `train` has saved. They may hold any value of the script, so they are kept among the user's
-`private_files`. The run directory has a stub, which only names that file and the environment variables that they need.
+`private_files`. The run directory has a stub, which only names those files and the variables that they need.
 
-Earlier releases have written the functions into that file of the run directory, which therefore has no such name.
+Earlier releases have written the functions into that file of the run directory, which therefore has no such names.
 """
 
 from __future__ import annotations
@@ -9,11 +9,12 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Iterable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from gvm_stream.common import private_files
 from gvm_stream.common.credentials import HeldSecrets, hide_too, parts_of
@@ -26,11 +27,11 @@ SAVED = '"""The reward functions of this run, as gvm_stream.train has saved them
 KEPT = "# kept as: "
 NEEDS = "# needs the environment variables: "
 STUB = f"""{SAVED}
-{KEPT}{{name}}
+{KEPT}{{names}}
 {NEEDS}{{variables}}
 #
-# The functions may hold passwords, so they are not in this directory. Whoever has started the run has them under that
-# name in ~/.local/state/gvm-stream/{private_files.FOLDER}. Only resuming and evaluating need them.
+# The functions may hold passwords, so they are not in this directory. Whoever has started the run has them under these
+# names in ~/.local/state/gvm-stream/{private_files.FOLDER}. Only resuming and evaluating need them.
 """
 HEAD_BYTES = 1 << 20
 """Size within which a file has these lines, also after the fingerprint that earlier releases have put first."""
@@ -39,51 +40,53 @@ Reference = tuple[str, int, int]
 """An environment variable, the index of one of the `parts_of` its value, and their number. 0 parts mean all of it."""
 
 
-class Saved(msgspec.Struct, frozen=True):
+class KeptFunctions(msgspec.Struct, frozen=True):
     source: bytes
-    """Python code that defines the functions. It gets `objects` as `_objects`, and `value_of` as `_value_of`."""
-    objects: bytes
+    """Python code that defines the functions. It gets their pickle as `_objects`, and `value_of` as `_value_of`."""
     fingerprint: bytes
     held: HeldSecrets
     salt: str = ""
-    """A value that only the user knows, so that the name of the file tells nothing about the rest."""
+    """A value that only the user knows, so that the name of a file tells nothing about the rest."""
 
 
-def keep(saved: Saved, variables: Iterable[str]) -> bytes:
-    """Store the functions, which need these environment variables, and return their stub."""
-    salted = msgspec.structs.replace(saved, salt=private_files.keyed("salt"))
-    name = private_files.keep(msgspec.msgpack.encode(salted, order="deterministic"))
-    return STUB.format(name=name, variables=" ".join(sorted(variables))).encode()
+def keep(saved: KeptFunctions, objects: bytes, variables: Iterable[str]) -> bytes:
+    """Store functions and return their stub. Their pickle `objects` may hold a model, and so has a file of its own."""
+    salt = private_files.keyed("salt")
+    contents = msgspec.msgpack.encode(replace(saved, salt=salt), order="deterministic"), objects + salt.encode()
+    names: list[str] = []
+    with ExitStack() as undo:
+        for content in contents:
+            names.append(private_files.keep(content))
+            undo.callback(private_files.discard, names[-1])
+        undo.pop_all()
+    return STUB.format(names=" ".join(names), variables=" ".join(sorted(variables))).encode()
 
 
 def discard(stub: Path) -> None:
     """Delete the functions of a stub, which no run has started with. Any other file is ignored."""
-    if name := _kept_as(stub):
+    for name in _kept_as(stub):
         private_files.discard(name)
 
 
-def read(stub: Path) -> Saved | None:
+def read(stub: Path) -> KeptFunctions | None:
     """Return the functions of a stub, or None for any other file. Raise ConfigError if this user lacks them."""
-    if not (name := _kept_as(stub)):
-        return None
-    if (content := private_files.read(name)) is None:
-        raise _lacking(stub, name)
-    return msgspec.msgpack.decode(content, type=Saved)
+    names = _kept_as(stub)
+    return msgspec.msgpack.decode(_content(stub, names[0]), type=KeptFunctions) if names else None
 
 
-def run(file: Path, names: dict[str, Any]) -> None:
-    """Define the functions of a file that begins with `SAVED` in `names`."""
+def run(file: Path, variables: dict[str, Any]) -> None:
+    """Define the functions of a file that begins with `SAVED` among `variables`."""
     if saved := read(file):
         hide_too(saved.held)
-        names |= {"_objects": saved.objects, "_value_of": value_of}
-    run_saved(saved.source if saved else file.read_bytes(), str(file), names)
-    names.pop("_objects", None)
+        variables |= {"_objects": _content(file, _kept_as(file)[1]), "_value_of": value_of}
+    run_saved(saved.source if saved else file.read_bytes(), str(file), variables)
+    variables.pop("_objects", None)
 
 
 def require(file: Path) -> None:
     """Raise ConfigError if `train` has saved this file, and its functions or one of their variables are missing."""
-    if (name := _kept_as(file)) and not private_files.find(name):
-        raise _lacking(file, name)
+    if not all(map(private_files.find, _kept_as(file))):
+        raise _lacking(file)
     for variable in _line(file, NEEDS).split():
         variable_value(variable, str(file))
 
@@ -107,18 +110,25 @@ def value_of(reference: Reference) -> str:
     return parts[index]
 
 
-def _lacking(stub: Path, name: str) -> ConfigError:
+def _content(stub: Path, name: str) -> bytes:
+    if (content := private_files.read(name)) is None:
+        raise _lacking(stub)
+    return content
+
+
+def _lacking(stub: Path) -> ConfigError:
     folder = folder_in_home(private_files.FOLDER) or f"$XDG_STATE_HOME/gvm-stream/{private_files.FOLDER}"
     return ConfigError(
         f"the run lacks the functions of {stub}, which may hold secrets and so stay with the user who has started it; "
-        f"expected a whole copy of that user's file as {folder}/{name}, or that the script is run again with "
-        "resume=True"
+        f"expected whole copies of that user's files {' and '.join(_kept_as(stub))} in {folder}, or that the script "
+        "is run again with resume=True"
     )
 
 
-def _kept_as(file: Path) -> str:
-    name = _line(file, KEPT)
-    return name if re.fullmatch(r"[0-9a-f]+-[0-9a-f]+", name) else ""
+def _kept_as(file: Path) -> list[str]:
+    """Return the names of the `KeptFunctions` of a stub and of their pickle, or nothing for any other file."""
+    found = re.fullmatch(r"(\w+-\w+) (\w+-\w+)", _line(file, KEPT))
+    return [*found.groups()] if found else []
 
 
 def _line(file: Path, prefix: str) -> str:

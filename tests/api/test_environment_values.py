@@ -9,11 +9,10 @@ import sys
 import pytest
 
 from gvm_stream.broker.fingerprints.sources import source_fingerprint
-from gvm_stream.common import saved_functions
 from gvm_stream.common.user_code import require_variables
 from gvm_stream.errors import ConfigError
 from tests.support import ROOT
-from tests.support.made_up_secret import ROTATED, SECRET, files_with_secret
+from tests.support.made_up_secret import ROTATED, SECRET, files_with_secret, kept_files
 
 MODULE = """
 import base64, os
@@ -87,7 +86,7 @@ def project(tmp_path_factory):
 
 def test_no_way_of_holding_a_secret_saves_it(project):
     assert files_with_secret(project / "run") == []
-    kept = repr(saved_functions.read(project / "run" / "saved.py"))
+    kept = repr(kept_files(project / "run" / "saved.py"))
     assert [key for key in (SECRET, "old-key-1", "old-key-2", "old-pass-3") if key in kept] == []
 
 

@@ -16,7 +16,6 @@ import pytest
 from transformers import AutoTokenizer
 
 from gvm_stream.api.data_keys import data_source
-from gvm_stream.common import saved_functions
 from gvm_stream.config import DataSection, VerifierSection
 from gvm_stream.errors import ConfigError
 from gvm_stream.tasks.data.prompt_store import load_prompt_set
@@ -26,6 +25,7 @@ from gvm_stream.verify.reward_function import forget_functions
 from gvm_stream.verify.scoring import judge
 from gvm_stream.verify.verdict import VerifyItem
 from tests.support import ROOT
+from tests.support.made_up_secret import kept_files
 from tests.support.reward_calls import call
 from tests.support.reward_keys import reward_keys
 
@@ -180,7 +180,7 @@ def test_a_key_that_a_module_reads_from_the_environment_is_not_saved(tmp_path, m
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setenv("KEY", secret := "k" * 30)
     keys = reward_keys(importlib.import_module("judged").key, tmp_path / "run" / "rewards.py")
-    assert secret not in repr(saved_functions.read(tmp_path / "run" / "rewards.py"))
+    assert secret not in repr(kept_files(tmp_path / "run" / "rewards.py"))
     monkeypatch.setenv("KEY", "r" * 20)
     assert python(tmp_path, "-c", JUDGE, keys["function"]) == {"key": 20}
 

@@ -1,6 +1,7 @@
 """Nothing that a script's functions hold is in the run directory, and only its user can load them."""
 
 import os
+import re
 import shutil
 import stat
 import tempfile
@@ -84,16 +85,19 @@ def test_the_files_are_for_the_user_alone_whatever_the_umask(tmp_path, home):
 def test_another_user_is_told_which_file_is_missing_and_can_use_a_copy(tmp_path, home, monkeypatch):
     path = save(tmp_path / "saved.py", "1234")
     monkeypatch.setenv("HOME", str(tmp_path / "other"))
-    (file,), folder = kept(home), tmp_path / "other" / IN_HOME
-    lacks = f"the run lacks the functions of {tmp_path}/saved.py, .* as {folder / file.name}"
+    files, folder = kept(home), tmp_path / "other" / IN_HOME
+    either = "|".join(file.name for file in files)
+    lacks = f"the run lacks the functions of {tmp_path}/saved.py, .* ({either}) and ({either}) in {folder}"
     with pytest.raises(ConfigError, match=lacks):
         require_variables({"function": path})
     assert source_fingerprint([path]) == Fingerprint(unknown={"the functions of saved.py (which this user lacks)"})
     folder.mkdir(parents=True)
-    (folder / file.name).write_bytes(file.read_bytes().replace(b"1234", b"4321"))
+    for file in files:
+        (folder / file.name).write_bytes(file.read_bytes().replace(b"1234", b"4321"))
     with pytest.raises(NotImportable, match=lacks):
         import_path(path)
-    shutil.copy(file, folder)
+    for file in files:
+        shutil.copy(file, folder)
     assert import_path(path)() == "1234"
 
 
@@ -102,8 +106,8 @@ def test_another_user_cannot_test_a_guess_against_what_a_run_records(tmp_path, m
         saved = save_functions({"f": function("1234")})
         (tmp_path / "saved.py").write_bytes(saved.source)
         call = call_of({"verifier.function": "saved.py:f"}, saved.checksum, tmp_path)
-        name = saved.source.splitlines()[1][:-8]
-        return call.reward, {name, call.code, *call.reward.parts.values()}
+        names = re.findall(r"(\w{32})-", saved.source.decode())
+        return call.reward, {*names, call.code, *call.reward.parts.values()}
 
     (first, checksums), (_, again) = recorded(), recorded()
     monkeypatch.setenv("HOME", str(tmp_path / "other"))
@@ -142,7 +146,7 @@ def test_an_unusable_home_leaves_the_temporary_folder_also_for_later(tmp_path, h
 def test_a_read_only_or_full_home_leaves_the_temporary_folder(tmp_path, home, options):
     with mounted(home, options):
         assert import_path(save(tmp_path / "saved.py", "a" * 100_000))() == "a" * 100_000
-        assert {file.name for file in (home / IN_HOME).glob("*")} <= {"checksum.key"}
+        assert not any((home / IN_HOME).glob(".*"))
 
 
 def test_a_call_without_a_private_folder_is_refused(tmp_path, monkeypatch):
@@ -157,7 +161,7 @@ def test_a_call_without_a_private_folder_is_refused(tmp_path, monkeypatch):
 def test_equal_functions_take_the_space_once(tmp_path, home):
     for name in ("a.py", "b.py"):
         save(tmp_path / name, "1234")
-    assert [file.stat().st_nlink for file in kept(home)] == [2, 2]
+    assert [file.stat().st_nlink for file in kept(home)] == [2] * 4
 
 
 def test_a_refused_call_leaves_only_the_functions_that_the_run_had(tmp_path, home):
@@ -168,7 +172,7 @@ def test_a_refused_call_leaves_only_the_functions_that_the_run_had(tmp_path, hom
     with staging_folder(tmp_path / "run") as staging:
         save(staging / "rewards.py", "4321")
         (inputs := InputFiles(tmp_path / "run")).take(staging)
-    assert len(kept(home)) == 2
+    assert len(kept(home)) == 4
     inputs.undo()
     assert (kept(home), import_path(path)()) == (before, "1234")
 

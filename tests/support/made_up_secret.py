@@ -9,6 +9,8 @@ from contextlib import contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from types import SimpleNamespace
 
+from gvm_stream.common import private_files
+
 SECRET, ROTATED = "made-up-0123456789abcdef", "made-up-again-fedcba9876543210"
 
 
@@ -29,6 +31,12 @@ def files_with_secret(folder):
     assert files
     found = (file for file in files if any(part in one for one in decoded(file.read_bytes()) for part in parts))
     return sorted(str(file.relative_to(folder)) for file in found)
+
+
+def kept_files(stub):
+    """The content of the private files with the functions that `stub` stands for."""
+    first, second = map(private_files.read, re.findall(r"\w{32}-\w{8}", stub.read_text()))
+    return first + second
 
 
 @contextmanager
