@@ -42,6 +42,7 @@ class InputFiles:
         self._made = [path for path in (self.folder, *self.folder.parents) if not os.path.exists(path)]
         self._added: list[Path] = []
         self._stubs: list[Path] = []
+        self._lacking = [stub for stub in self.folder.glob("*.py") if saved_functions.is_lacking(stub)]
         self._replaced: dict[Path, tuple[bytes, os.stat_result]] = {}
 
     def take(self, staging: Path) -> None:
@@ -68,6 +69,12 @@ class InputFiles:
         else:
             self._added.append(path)
         write_atomically(path, content)
+
+    def keep_lacking_functions(self) -> None:
+        """Have `undo` leave the functions that the run has lacked, so that a finished run can be evaluated again."""
+        for stub in {*self._lacking} & {*self._stubs}:
+            self._stubs.remove(stub)
+            del self._replaced[stub]
 
     def undo(self) -> None:
         for path in self._stubs:

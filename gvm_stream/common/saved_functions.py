@@ -83,9 +83,14 @@ def run(file: Path, variables: dict[str, Any]) -> None:
     variables.pop("_objects", None)
 
 
+def is_lacking(file: Path) -> bool:
+    """Return whether a file is a stub whose functions this user does not have."""
+    return not all(map(private_files.find, _kept_as(file)))
+
+
 def require(file: Path) -> None:
     """Raise ConfigError if `train` has saved this file, and its functions or one of their variables are missing."""
-    if not all(map(private_files.find, _kept_as(file))):
+    if is_lacking(file):
         raise _lacking(file)
     for variable in _line(file, NEEDS).split():
         variable_value(variable, str(file))

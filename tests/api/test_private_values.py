@@ -177,6 +177,17 @@ def test_a_refused_call_leaves_only_the_functions_that_the_run_had(tmp_path, hom
     assert (kept(home), import_path(path)()) == (before, "1234")
 
 
+def test_a_finished_run_takes_the_functions_that_it_lacks(tmp_path, home):
+    path = save(tmp_path / "run" / "inputs" / "rewards.py", "1234")
+    shutil.rmtree(home / IN_HOME)
+    with staging_folder(tmp_path / "run") as staging:
+        save(staging / "rewards.py", "1234")
+        (inputs := InputFiles(tmp_path / "run")).take(staging)
+    inputs.keep_lacking_functions()
+    inputs.undo()
+    assert import_path(path)() == "1234"
+
+
 @pytest.mark.parametrize(
     ("way", "value"),
     [
