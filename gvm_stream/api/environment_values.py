@@ -59,9 +59,8 @@ class EnvironmentValues:
         parts = self._pattern.split(text)
         if len(parts) == 1:
             return None
-        parts[1::2] = [self._references[secret] for secret in parts[1::2]]
-        self.used.update(name for name, _, _ in parts[1::2])
-        return type(value), parts
+        self.used.update(self._references[secret][0] for secret in parts[1::2])
+        return type(value), [self._references[part] if at % 2 else part for at, part in enumerate(parts)]
 
 
 def encoded_keys(content: bytes) -> dict[str, str]:
