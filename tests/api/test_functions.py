@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import base64
 import datetime
 import importlib
 import json
 import os
-import re
 import subprocess
 import sys
 from decimal import Decimal
@@ -27,6 +25,7 @@ from gvm_stream.verify.reward_function import forget_functions
 from gvm_stream.verify.scoring import judge
 from gvm_stream.verify.verdict import VerifyItem
 from tests.support import ROOT
+from tests.support.made_up_secret import kept_files
 from tests.support.reward_calls import call
 from tests.support.reward_keys import reward_keys
 
@@ -181,8 +180,7 @@ def test_a_key_that_a_module_reads_from_the_environment_is_not_saved(tmp_path, m
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setenv("KEY", secret := "k" * 30)
     keys = reward_keys(importlib.import_module("judged").key, tmp_path / "run" / "rewards.py")
-    (content,) = re.findall(r"b64decode\(b'(.*)'", (tmp_path / "run" / "rewards.py").read_text())
-    assert secret.encode() not in base64.b64decode(content)
+    assert secret not in repr(kept_files(tmp_path / "run" / "rewards.py"))
     monkeypatch.setenv("KEY", "r" * 20)
     assert python(tmp_path, "-c", JUDGE, keys["function"]) == {"key": 20}
 
