@@ -273,6 +273,7 @@ def _run(
             match = match._replace(changed=[key for key in match.changed if key != CODE])
         if match and (done := already_done(settings, folder)):
             require_result(match, done.partition("\n")[0])
+            inputs.keep_lacking_functions()
             sys.stdout.write(f"{done}\n")
             return False
         if given.trl:

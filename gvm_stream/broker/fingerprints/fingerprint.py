@@ -10,7 +10,7 @@ from pathlib import Path
 import msgspec
 import xxhash
 
-from gvm_stream.common.private_files import keyed, same_checksum
+from gvm_stream.common.private_files import KEYED, keyed, same_checksum
 
 CODE = "the code of the reward functions or tools or of the agent"
 OTHER_KEY = "the functions (which were last saved by another user, or with another home)"
@@ -38,6 +38,10 @@ class Fingerprint(msgspec.Struct):
         """Make the checksums `keyed`, so that the run directory lets nobody guess a short secret behind one."""
         for checksums in (self.parts, self.state):
             checksums.update({name: keyed(checksum) for name, checksum in checksums.items() if name not in but})
+
+    def key_id(self) -> str:
+        """Return the end that the keyed checksums have in common, or an empty string."""
+        return max(("".join(checksum.partition(KEYED)[1:]) for checksum in self.parts.values()), default="")
 
     def changed(self, before: Fingerprint) -> list[str]:
         """Return the names of the parts that have changed."""

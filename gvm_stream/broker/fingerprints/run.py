@@ -71,7 +71,8 @@ def fingerprints_of(config: Config, folder: Path) -> RunFingerprints:
     }
     reward.unknown |= {name for name, used in outside.items() if used}
     plain = plain_checksum(paths)
-    code = plain if reward.parts in ({}, {CODE: plain}) else OF_PARTS + checksum_of(sorted(reward.parts.values()))
+    of_parts = OF_PARTS + checksum_of(sorted(reward.parts.values())) + reward.key_id()
+    code = plain if reward.parts in ({}, {CODE: plain}) else of_parts
     data = {key: file_checksum(Path(path)) for key, path in _data_paths(config).items() if os.path.exists(path)}
     return RunFingerprints(code, plain, reward, file_checksum(folder / "prompts.msgpack"), data)
 

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 
 from gvm_stream.commands.compare.result import ArmResult
 from gvm_stream.commands.compare.runs import ComparedRun
+from gvm_stream.common.private_files import KEYED
 from gvm_stream.stream.report.heldout_scores import Measure
 
 
@@ -16,7 +17,8 @@ def about_runs(runs: Sequence[ComparedRun]) -> Iterator[str]:
         if run.outcome != "finished":
             yield f"{run.name} ended after {run.steps:,} batches ({run.outcome}), and counts as far as it got."
     if len(by_code := {run.reward_code: run.name for run in runs if run.reward_code}) > 1:
-        differs = "may differ" if len({":" in code for code in by_code}) > 1 else "differs"  # of different releases
+        kinds = {(":" in code, code.partition(KEYED)[2]) for code in by_code}  # of different releases or users
+        differs = "may differ" if len(kinds) > 1 else "differs"
         names = ", ".join(by_code.values())
         yield f"The code of the rewards {differs} between {names}, so their scores may not compare."
     first = [run.name for run in runs if run.heldout_rows == "first"]

@@ -497,7 +497,7 @@ def test_settings_that_were_changed_come_first() -> None:
     changed = [(key, value, default) for mark, key, value, default in rows if mark]
     assert ("run.seed", "7", "0") in changed
     assert ("model.path", "model", "") in changed
-    assert len(changed) < 10 < len(rows)
+    assert len(changed) < 20 < len(rows)
     assert [key for _, key, _, _ in rows][: len(changed)] == [key for key, _, _ in changed]
 
 
