@@ -27,6 +27,10 @@ MAX_READ_PER_TASK = 100
 """Largest number of tasks read for each one that is taken, because a generator may be endless without saying so."""
 
 
+class Unplayable(Exception):
+    """Raised if a rollout shows that the tasks cannot be played with these settings. It ends the run."""
+
+
 class TaskSample(NamedTuple):
     """The tasks of one split, at most `environment.size`."""
 

@@ -12,6 +12,7 @@ from verifiers.v1.clients import ModelContext
 from verifiers.v1.clients.train import ElasticRendererPool, TrainClient
 from verifiers.v1.configs.agent import agent_config_fields
 from verifiers.v1.configs.client import TrainClientConfig
+from verifiers.v1.configs.runtime import SubprocessConfig
 from verifiers.v1.configs.sampling import SamplingConfig
 from verifiers.v1.configs.taskset import TasksetConfig
 from verifiers.v1.task import Task, TaskData
@@ -19,16 +20,19 @@ from verifiers.v1.types import content_text
 from verifiers.v1.utils.loaders import (
     default_harness_id,
     env_config_type,
+    harness_class,
     load_environment,
     load_taskset,
     resolve_env_config,
 )
 
+from gvm_stream.errors import ConfigError
 from gvm_stream.tasks.environments import messages as m
+from gvm_stream.tasks.environments import no_programs
 from gvm_stream.tasks.environments.endpoint import FIELDS
 from gvm_stream.tasks.environments.failures import reported
 from gvm_stream.tasks.environments.renderers import renderer_of, renderer_settings
-from gvm_stream.tasks.environments.task_catalog import TaskSample, sample_tasks
+from gvm_stream.tasks.environments.task_catalog import TaskSample, Unplayable, sample_tasks
 
 CHAT = "gvm_stream_chat"
 """Name under which `verifiers` finds the harness of `chat_harness.py`. It looks for harnesses among top-level modules
@@ -44,6 +48,8 @@ LATER_FIELDS = ("agent_home", "scoring")
 class TasksetEnvironment:
     def __init__(self, setup: m.Setup) -> None:
         self._setup = setup
+        self._without_runtime: list[str] = []
+        """The agents that get the runtime `NoPrograms`."""
         self._env = load_environment(resolve_env_config(self._config(setup)))
         self.tasks: dict[m.Split, TaskSample] = {
             "train": sample_tasks(self._env.taskset, setup.size, bounded=self._env.taskset.bounded),
@@ -53,6 +59,7 @@ class TasksetEnvironment:
             taskset = resolve_env_config({"taskset": {"id": setup.id, **setup.args, **heldout_args}}).taskset
             heldout = load_taskset(taskset)
             self.tasks["heldout"] = sample_tasks(heldout, setup.size, bounded=heldout.bounded)
+        self._require_runtimes()
         self._context: ModelContext | None = None
 
     def shown(self, task: Task[Any, Any, Any]) -> m.Task:
@@ -97,6 +104,9 @@ class TasksetEnvironment:
     async def play(self, task: Task[Any, Any, Any], joins: Callable[[str], None]) -> m.EpisodeEnded:
         assert self._context is not None
         episode = await self._env.run_episode(task, self._context, on_trace=lambda trace: joins(trace.id))
+        if refused := no_programs.NoPrograms.refused:
+            cause = f"environment.id = {self._setup.id!r} asks for the program {refused[0]!r}"
+            raise Unplayable(no_programs.needs_runtime(cause, self._without_runtime[0]))
         trained = [trace for trace in episode.traces if trace.agent.trainable]
         errors = [error for trace in episode.traces if not trace.ok for error in trace.errors] + episode.errors
         if not episode.ok:
@@ -115,7 +125,8 @@ class TasksetEnvironment:
         return m.EpisodeEnded(rollout=0, reward=trace.reward, parts=parts, scores=scores, speakers=(trace.id,))
 
     def _config(self, setup: m.Setup) -> dict[str, Any]:
-        """Agents for which nothing else is configured hold their conversation in this process."""
+        """Agents for which nothing else is configured hold their conversation in this process. Programs run on this
+        machine only if the user says so, and not because the environment does."""
         from gvm_stream.tasks.environments import chat_harness
 
         sys.modules[CHAT] = chat_harness
@@ -125,10 +136,26 @@ class TasksetEnvironment:
             given = dict(options.get(name, {}))
             if declared.harness is None and not own_harness:
                 given.setdefault("harness", {"id": CHAT})
-            if "runtime" not in declared.model_fields_set:
-                given.setdefault("runtime", {"type": "subprocess"})
+            has_sandbox = "runtime" in declared.model_fields_set and not isinstance(declared.runtime, SubprocessConfig)
+            if not has_sandbox and "runtime" not in given:
+                given["runtime"] = dict(no_programs.SETTINGS)
+                self._without_runtime.append(name)
             options[name] = given
         return {**options, "taskset": {"id": setup.id, **setup.args}}
+
+    def _require_runtimes(self) -> None:
+        """Raise ConfigError if the source of the environment shows that an agent without a runtime needs one. What it
+        does not show, `play` finds."""
+        agents = agent_config_fields(self._env.config)
+        tasks = {type(task) for sample in self.tasks.values() for task in sample.taken}
+        shared = [type(self._env), *tasks] if len(self._without_runtime) == len(agents) else []
+        for name in self._without_runtime:
+            harness_id = agents[name].harness.id if agents[name].harness else default_harness_id(self._setup.id)
+            harness = harness_class(harness_id)
+            if harness.__module__.startswith("verifiers."):
+                raise ConfigError(no_programs.needs_runtime(f"the harness {harness_id!r} is a program", name))
+            if place := no_programs.program_start([harness, *shared]):
+                raise ConfigError(no_programs.needs_runtime(place, name))
 
 
 def _stored_form(data: TaskData) -> dict[str, Any]:

@@ -37,7 +37,7 @@ from gvm_stream.tasks.environments.messages import (
     ToEnvironment,
     ToolCall,
 )
-from gvm_stream.tasks.environments.task_catalog import Catalog, Source, seeded
+from gvm_stream.tasks.environments.task_catalog import Catalog, Source, Unplayable, seeded
 
 OPEN_FILES = 2**16
 """Limit of open files. An episode may hold both ends of a connection, so the usual 1,024 are too few."""
@@ -78,6 +78,7 @@ class EnvironmentWorker:
         self._link = link
         self._rollouts: dict[int, asyncio.Task[None]] = {}
         self._catalog: Catalog | None = None
+        self._messages: asyncio.Queue[ToEnvironment | None] = asyncio.Queue()
 
     def run(self) -> None:
         """Answer messages until there are no more. Functions are imported before an event loop runs, since their
@@ -118,15 +119,14 @@ class EnvironmentWorker:
             await self._serve(play, Ready())
 
     async def _serve(self, play: Play, ready: Ready) -> None:
-        messages: asyncio.Queue[ToEnvironment | None] = asyncio.Queue()
         loop = asyncio.get_running_loop()
 
         def deliver(message: ToEnvironment | None) -> None:
-            loop.call_soon_threadsafe(messages.put_nowait, message)
+            loop.call_soon_threadsafe(self._messages.put_nowait, message)
 
         threading.Thread(target=self._link.read, args=[deliver], daemon=True).start()
         self._link.send(ready)
-        while message := await messages.get():
+        while message := await self._messages.get():
             match message:
                 case ListTasks() if self._catalog:
                     self._link.send(self._catalog.listed())
@@ -144,6 +144,10 @@ class EnvironmentWorker:
     async def _play(self, play: Play, begin: Begin | ToolCall) -> None:
         try:
             ended = await play(begin)
+        except Unplayable as error:
+            self._link.send(Ready(problem=str(error)))
+            self._messages.put_nowait(None)
+            return
         except BaseException as error:  # the user's code may raise anything, or call exit()
             ended = failed(error)
         self._link.revoke(begin.rollout)
