@@ -4,27 +4,23 @@ from __future__ import annotations
 
 import io
 import json
-import logging
 import os
-import re
 from contextlib import suppress
-from functools import cache
 from itertools import chain, count
 from pathlib import Path
 from typing import IO, Any
 
 from gvm_stream.errors import ConfigError, StreamError
 
-log = logging.getLogger(__name__)
-
-READING = "reading "
-"""Beginning of the lines that tell the user how a file is read, and how far."""
-BLOCK_BYTES, MAX_BLOCKS = 1 << 16, 1 << 12
-WORDS_SHOWN = 8
-MAX_NOISE = 1.0
-"""Limit of charset_normalizer. Its default refuses French or arithmetic; Greek, Russian or Chinese exceeds this."""
-OTHER_CODE_PAGE = re.compile(r"[ðþýšž]|õ(?!e)|[a-z][¡-¬®-±³¶¹-¿]+[a-z]|[à-öø-ÿ]{4}", re.IGNORECASE)
-"""What Turkish, Central European, Baltic and Cyrillic text looks like as Windows-1252. The library does not notice."""
+BLOCK_BYTES, FIRST_LINE_BYTES = 1 << 20, 1 << 10
+SAMPLE_BYTES = 1 << 18
+"""Size of the text beyond ASCII from which chardet takes its evidence."""
+CANDIDATES = (
+    *("utf-8", "cp1252", "cp1250", "cp1254", "cp1257", "cp874", "cp932", "cp949", "gb18030", "big5"),  # Windows
+    *("mac-roman", "cp850", "cp855", "cp869"),  # Mac and DOS
+)
+"""Encodings among which chardet chooses. With all that it knows, it takes the signs for times and division, or an
+Italian accent, for a word in Windows Cyrillic, Mac Greek or Hebrew."""
 INPUTS = "inputs"
 """Folder in a run directory with what `gvm_stream.train` was given. It is there before the run."""
 
@@ -49,40 +45,39 @@ def decode_text(content: bytes, where: str) -> str:
     """Return the text of the file `where`, without a byte order mark. Raise ConfigError unless it has one of the
     encodings of `text_encoding`."""
     try:
-        return content.decode(text_encoding(io.BytesIO(content), where))
+        return content.decode(text_encoding(io.BytesIO(content)))
     except UnicodeDecodeError as error:
         line = content.count(b"\n", 0, error.start) + 1
-        raise ConfigError(f"{where} is not encoded as UTF-8 in line {line}; save it as UTF-8") from None
+        raise ConfigError(f"{where} {undecodable(error, f' in line {line}')}") from None
 
 
-def text_encoding(file: IO[bytes], where: str) -> str:
-    """Read a file up to its first text beyond ASCII, and return its encoding: UTF-8, UTF-16, UTF-32 or, with a warning,
-    Windows-1252. Any other file counts as UTF-8, and fails to decode: among all code pages, charset_normalizer picks a
-    wrong one for half of the short files."""
-    sample = file.read(BLOCK_BYTES)
+def text_encoding(file: IO[bytes]) -> str:
+    """Return the encoding in which to read a file: UTF-16 or UTF-32 if it begins so, Windows-1252 if chardet takes it
+    for that, and otherwise UTF-8, in which a file of another encoding fails to decode.
+
+    chardet gets the first line and the lines beyond ASCII, wherever they are. Given the file itself, it would judge by
+    the first 16 KiB, which in a table of sums may have one accent or none.
+    """
+    sample = file.readline(FIRST_LINE_BYTES)
     if (marked := json.detect_encoding(sample)) != "utf-8":
         return marked
-    for _ in range(MAX_BLOCKS):
-        if not (sample and sample.isascii()):
-            break
-        sample = file.read(BLOCK_BYTES)
-    sample += file.read(BLOCK_BYTES)
-    valid = sample.decode(errors="ignore")
-    if len(sample.decode(errors="replace")) - len(valid) <= len(valid) - len(valid.encode("ascii", "ignore")):
-        return "utf-8"  # with more valid characters than faults, it is at worst damaged
-    from charset_normalizer import from_bytes
-
-    found = from_bytes(sample, cp_isolation=["cp1252"], threshold=MAX_NOISE, preemptive_behaviour=False).best()
-    if found is None or OTHER_CODE_PAGE.search(str(found)):
+    while len(sample) < SAMPLE_BYTES and (block := file.read(BLOCK_BYTES)):
+        if not block.isascii():
+            sample += b"".join(line for line in block.splitlines(keepends=True) if not line.isascii())
+    if sample.isascii():
         return "utf-8"
-    words = {letter: word for word in re.findall(r"[^\s,;|\"]{1,30}", str(found)) for letter in word if letter > "~"}
-    _warn_of_code_page(where, " ".join([*dict.fromkeys(words.values())][:WORDS_SHOWN]))
-    return found.encoding
+    import chardet
+
+    found = chardet.detect(
+        sample, max_bytes=len(sample), include_encodings=CANDIDATES, compat_names=False, no_match_encoding="utf-8"
+    )
+    return "cp1252" if found["encoding"] == "cp1252" else "utf-8"
 
 
-@cache
-def _warn_of_code_page(where: str, words: str) -> None:
-    log.warning("%s%s as Windows-1252, as it is not UTF-8; if %r is garbled, save it as UTF-8", READING, where, words)
+def undecodable(error: UnicodeDecodeError, place: str = "") -> str:
+    """Return the end of a sentence about a file that fails to decode."""
+    byte = f"0x{error.object[error.start]:02x}"
+    return f"is not encoded as UTF-8{place} (it has the byte {byte}), and is not clearly Windows-1252; save it as UTF-8"
 
 
 def write_atomically(path: Path, content: bytes) -> None:

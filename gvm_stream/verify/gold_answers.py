@@ -35,6 +35,8 @@ take more than linear time."""
 
 JSON_KINDS = frozenset({"json", "code", "reasoning_gym"})
 """Verifiers whose gold answers are JSON."""
+NUMBER_READERS = frozenset({"numeric", "gsm8k", "math"})
+"""Verifiers that compare the values of numbers."""
 _PROSE_KINDS = frozenset({"exact", "numeric", "math", "gsm8k", "choice", "regex"})
 _READERS: dict[str, Callable[[str], object]] = {
     "numeric": read_number,
@@ -64,6 +66,10 @@ _SPREADSHEET_ERROR = re.compile(
       | \#{5,}                                            # a column that was too narrow""",
     re.VERBOSE,
 )
+_AMOUNT = r"[$€£¥]? ?\d[\d.,]* ?[$€£¥%]?"
+_IN_BRACKETS = re.compile(rf"[$€£¥]? ?\( ?{_AMOUNT} ?\) ?[€£¥%]?")
+_MINUS_BEHIND = re.compile(rf"{_AMOUNT} ?[-\N{{MINUS SIGN}}\N{{EN DASH}}] ?[€£¥%]?")
+_GROUPED = re.compile(r"-?[1-9]\d{0,2}(?:(?:\.\d{3}){2,}|(?:['\N{RIGHT SINGLE QUOTATION MARK}]\d{3})+(?:\.\d+)?)")
 _TYPESETTING = re.compile(r"\\(?:text|mathrm|mbox|textbf|boxed)(?![A-Za-z])|[${}]")
 
 
@@ -100,6 +106,8 @@ def gold_problem(settings: VerifierSection, kind: str, gold: str) -> str:
 def _problem(kind: str, gold: str) -> str:
     if problem := says_nothing(kind, gold):
         return problem
+    if kind in NUMBER_READERS and (problem := _notation_problem(kind, gold.strip())):
+        return problem
     if kind == "code":
         return code.readable_gold(gold)
     if kind == "math":
@@ -109,6 +117,16 @@ def _problem(kind: str, gold: str) -> str:
             _READERS[kind](gold)
     except UnreadableGold as error:
         return str(error)
+    return ""
+
+
+def _notation_problem(kind: str, gold: str) -> str:
+    """Return what is wrong with a number in a format of spreadsheets that would be read as something else."""
+    is_pair = kind == "math" and "," in gold and not re.search("[$€£¥]", gold)
+    if _MINUS_BEHIND.fullmatch(gold) or (_IN_BRACKETS.fullmatch(gold) and not is_pair):
+        return f"{gold[:60]!r} may be a negative number as accountants write it; write it with a minus first, or bare"
+    if _GROUPED.fullmatch(gold):
+        return f"{gold[:60]!r} has points or apostrophes between its thousands; write it without them"
     return ""
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import csv
+import re
 import zlib
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -19,10 +20,10 @@ from gvm_stream.tasks.data.json_files import Rows
 from gvm_stream.tasks.data.limits import (
     MAX_ROW_CHARACTERS,
     MAX_UNPACKED_MIB,
+    MAX_VALUES,
     PIECE_CHARACTERS,
     TOO_LONG,
     TOO_MANY,
-    has_too_many_values,
     lines_of,
     row_size,
 )
@@ -30,6 +31,8 @@ from gvm_stream.tasks.data.limits import (
 SEPARATORS = "\t,;|"
 MAX_TITLE_ROWS = 1000
 LINES_TO_FIND_SEPARATOR = 20
+BYTE_ORDER_MARK = "\ufeff"
+"""It begins a row where files were joined."""
 
 
 class Header(NamedTuple):
@@ -44,13 +47,19 @@ class Header(NamedTuple):
 
 
 def csv_rows(pieces: Iterator[str], where: str, header: Header) -> Rows:
-    """Return the rows of a table whose cells are separated by tabs, commas, semicolons or bars.
+    """Return the rows of a table whose cells are separated by tabs, commas, semicolons or bars."""
+    csv.field_size_limit(MAX_ROW_CHARACTERS)
+    lines = lines_of(pieces, where)
+    separator, above = find_separator(lines, header)
+    return _table(_cells(chain(above, lines), separator, where), where, header)
+
+
+def find_separator(lines: Iterator[str], header: Header) -> tuple[str, list[str]]:
+    """Return the separator of a table, and the lines that were read to find it.
 
     The separator is the one that occurs most often in the first line that contains any of them. Without a header, it is
     the one that divides the first rows most evenly.
     """
-    csv.field_size_limit(MAX_ROW_CHARACTERS)
-    lines = lines_of(pieces, where)
     above: list[str] = []
     if header.names:
         for line in islice(lines, LINES_TO_FIND_SEPARATOR):
@@ -64,7 +73,7 @@ def csv_rows(pieces: Iterator[str], where: str, header: Header) -> Rows:
             if any(separator in line for separator in SEPARATORS) or line.strip('" \r\n').lower() in header.alone:
                 break
         separator = max(SEPARATORS, key="".join(above[-1:]).count)
-    return _table(_cells(chain(above, lines), separator, where), where, header)
+    return separator, above
 
 
 def _evenness(lines: Sequence[str], separator: str, columns: int) -> tuple[int, bool]:
@@ -79,27 +88,35 @@ def _evenness(lines: Sequence[str], separator: str, columns: int) -> tuple[int, 
 
 
 def _cells(lines: Iterable[str], separator: str, where: str) -> Iterator[list[str]]:
-    number, size = 1, 0
+    number, size, values = 1, 0, 0
 
     def within_limits() -> Iterator[str]:  # a row continues over several lines if a cell is in quotation marks
-        nonlocal size
+        nonlocal size, values
         for line in lines:
-            begins, size = not size, size + len(line)
+            continues, size = size > 0, size + len(line)
             if size > MAX_ROW_CHARACTERS:
                 raise DataError(f"{where}, row {number} {TOO_LONG}")
-            if begins and has_too_many_values(line, separator):
+            values += _separators(f'"{line}' if continues else line, separator)
+            if values >= MAX_VALUES:
                 raise DataError(f"{where}, row {number} {TOO_MANY}")
-            yield line
+            yield line if continues else line.removeprefix(BYTE_ORDER_MARK)
 
     try:
         for cells in csv.reader(within_limits(), delimiter=separator, strict=True):
-            number, size = number + 1, 0
+            number, size, values = number + 1, 0, 0
             yield cells
     except csv.Error as error:
         raise DataError(
             f"{where}, row {number}: {error}; a cell that begins with a quotation mark must end with one, and have "
             "those inside it doubled"
         ) from error
+
+
+def _separators(line: str, separator: str) -> int:
+    """Return the number of separators of a line that are in no quoted cell, which is exact up to `MAX_VALUES`."""
+    if '"' in line:
+        line = re.sub(rf'(?<![^{separator}])"(?:[^"]++|"")*+"?', "", line, count=MAX_VALUES + 1)
+    return line.count(separator)
 
 
 def sheet_names(path: str, where: str) -> list[str]:
@@ -150,21 +167,37 @@ def _is_filled(cell: object) -> bool:
     return bool(cell.strip()) if isinstance(cell, str) else cell is not None
 
 
+def _as_name(cell: object) -> str:
+    return "" if cell is None else str(cell).strip()
+
+
+def _is_later_header(cells: Sequence[object], known: Collection[str]) -> bool:
+    """Return whether a row holds only `known` names of columns, in any order, or begins with the first two of them."""
+    filled = (_as_name(cell).lower() for cell in cells if _is_filled(cell))
+    if (first := next(filled)) not in known:
+        return False
+    found = [first, *filled]
+    return found[:2] == [*islice(known, 2)] or 1 < len(found) == len(set(found).intersection(known))
+
+
 def _table(rows: Iterator[Sequence[object]], where: str, header: Header) -> Rows:
     """Yield the rows of a table as mappings from column names to cells, without the empty rows.
 
     Unless the names are given, the header is the first row with several filled cells, or with one of the names
-    `header.alone`. Rows above it are taken to be a title and are skipped. Raise DataError if there is no header, if two
-    columns have the same name, or if a row has filled cells beyond the columns that have one.
+    `header.alone`. Rows above it are taken to be a title and are skipped. Where tables were joined, a later header
+    names the columns of the rows below it. Raise DataError if there is no header, if two columns have the same name, or
+    if a row has filled cells beyond the columns that have one.
     """
     names, key = list(header.names), f"{header.section}.column_names"
+    known = {name.lower(): name for name in names}
     for number, cells in enumerate(rows, 1):
         filled = sum(map(_is_filled, cells))
-        if not names:
-            if number > MAX_TITLE_ROWS:
+        if not names or (filled and _is_later_header(cells, known)):
+            if not names and number > MAX_TITLE_ROWS:
                 break
-            names = ["" if name is None else str(name).strip() for name in cells]
-            names = names if filled > 1 or (filled and "".join(names).lower() in header.alone) else []
+            found = [name if name in names else known.get(name.lower(), name) for name in map(_as_name, cells)]
+            names = found if names or filled > 1 or (filled and "".join(found).lower() in header.alone) else []
+            known = known or {name.lower(): name for name in names if name}
             if twice := next((name for name, count in Counter(names).items() if name and count > 1), ""):
                 raise DataError(
                     f"{where}, row {number}: two columns are called {twice[:60]!r}; give one another name, or set "
@@ -175,7 +208,7 @@ def _table(rows: Iterator[Sequence[object]], where: str, header: Header) -> Rows
                 f"{where}, row {number}: {len(cells)} cells, but {key if header.names else 'the header'} names "
                 f"{len(names)} columns; a text that holds the separator needs quotation marks"
             )
-        elif filled and not (header.names and list(cells) == names):  # another file of the run may have the header
+        elif filled:
             row = {name: cell for name, cell in zip_longest(names, cells[: len(names)]) if name}
             row_size(row, f"{where}, row {number}")
             yield number, row

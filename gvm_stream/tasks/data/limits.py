@@ -58,8 +58,9 @@ def lines_of(pieces: Iterable[str], where: str, start: int = 1) -> Iterator[str]
             yield line
 
 
-def has_too_many_values(text: str, marks: str = ",[{") -> bool:
-    """Return whether the text of a row, or of its beginning, has too many `marks` outside of quotation marks."""
+def has_too_many_values(text: str) -> bool:
+    """Return whether the JSON text of a row, or of its beginning, has too many values."""
+    marks = ",[{"
     if len(text) <= MAX_VALUES or sum(map(text.count, marks)) <= MAX_VALUES:
         return False
     return sum(map(_STRING.sub("", text, count=2 * MAX_VALUES).count, marks)) > MAX_VALUES

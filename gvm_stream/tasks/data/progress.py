@@ -12,12 +12,13 @@ from typing import TypeVar
 
 import trio
 
-from gvm_stream.common.files import READING
 from gvm_stream.common.processes.logs import PROGRESS_S
 from gvm_stream.errors import plain
 
 log = logging.getLogger(__name__)
 
+READING = "reading "
+"""Beginning of the lines that tell the user how far a file is read."""
 QUIET_S = 2.0
 """Seconds from the first row to the first line."""
 ROWS_PER_LOOK = 200

@@ -15,7 +15,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import NamedTuple
 
-from gvm_stream.common.files import text_encoding
+from gvm_stream.common.files import text_encoding, undecodable
 from gvm_stream.config import DataSection, ReasoningGymSection, VerifierSection
 from gvm_stream.config.data import FILES as FILES
 from gvm_stream.config.data import TABLES, PromptSource
@@ -26,13 +26,14 @@ from gvm_stream.errors import ConfigError, DataError
 from gvm_stream.tasks.data.arrow import check_files, holds_bytes, spare_address_space
 from gvm_stream.tasks.data.column_template import template_columns
 from gvm_stream.tasks.data.columns import cell, column_names, listed, nearest, other_spellings
-from gvm_stream.tasks.data.csv_and_excel import Header, csv_rows, sheet_names, sheet_rows
+from gvm_stream.tasks.data.csv_and_excel import Header, csv_rows, find_separator, sheet_names, sheet_rows
 from gvm_stream.tasks.data.floats import dataset_rows, parquet_rows
 from gvm_stream.tasks.data.json_files import Row, Rows, json_rows
 from gvm_stream.tasks.data.limits import (
     NO_MEMORY,
     TOO_DEEP,
     first_rows,
+    lines_of,
     pieces_of,
     row_size,
 )
@@ -237,8 +238,7 @@ def reading(where: str, source: str) -> Iterator[None]:
     except PermissionError as error:
         raise DataError(f"{where} cannot be read: no permission for {error.filename or 'it'}") from error
     except UnicodeDecodeError as error:
-        byte = f"0x{error.object[error.start]:02x}"
-        raise DataError(f"{where} is not encoded as UTF-8 (it has the byte {byte}); save it as UTF-8") from error
+        raise DataError(f"{where} {undecodable(error)}") from error
     except MemoryError:
         raise DataError(f"{where} {NO_MEMORY}") from None
     except RecursionError:
@@ -254,7 +254,7 @@ def _dataset_rows(data: DataSection, path: str, split: str, where: str, header: 
         if source == "xlsx":
             yield from sheet_rows(path, data.sheet, where, header)
         elif source in TEXTS:
-            pieces = _text_pieces(path, where)
+            pieces = _text_pieces(path)
             yield from json_rows(pieces, where) if "json" in source else csv_rows(pieces, where, header)
         else:
             check_files(Path(path), source, where)
@@ -263,7 +263,16 @@ def _dataset_rows(data: DataSection, path: str, split: str, where: str, header: 
                 yield number, row
 
 
-def _text_pieces(path: str, where: str) -> Iterator[str]:
+def has_semicolons(data: DataSection, split: Split) -> bool:
+    """Return whether a split is a table with semicolons between its cells, as spreadsheets save one where numbers have
+    a decimal comma."""
+    path = data.train if split == "train" else data.heldout
+    if data.file_format(path) not in ("csv", "tsv") or Path(path).is_fifo():  # a pipe can be read only once
+        return False
+    return find_separator(lines_of(_text_pieces(path), path), Header(data.column_names))[0] == ";"
+
+
+def _text_pieces(path: str) -> Iterator[str]:
     """Yield the text of a file, which may be compressed, or of all files that a pattern names."""
     file = Path(path)
     if file.suffix[1:].lower() in TEXTS and not (set(path) & set("*?[") and not file.exists()):
@@ -271,7 +280,7 @@ def _text_pieces(path: str, where: str) -> Iterator[str]:
         encoding = "utf-8-sig"
         if file.is_file():  # a pipe can be read only once
             with file.open("rb") as content:
-                encoding = text_encoding(content, where)
+                encoding = text_encoding(content)
         with file.open(encoding=encoding, newline="") as text:
             yield from pieces_of(text)
         return
@@ -282,7 +291,7 @@ def _text_pieces(path: str, where: str) -> Iterator[str]:
     manager = StreamingDownloadManager()
     for name in manager.iter_files(manager.extract(list(DataFilesList.from_patterns([path])))):
         with xopen(name, "rb") as content:
-            encoding = text_encoding(content, where)
+            encoding = text_encoding(content)
         with xopen(name, "rb") as content, io.TextIOWrapper(content, encoding) as text:
             yield from pieces_of(text)
 

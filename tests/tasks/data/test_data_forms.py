@@ -1,7 +1,6 @@
 """The same rows in every form of file that people have: read like clean ones, or refused with the cause."""
 
 import csv
-import gzip
 import io
 import json
 from datetime import date, datetime, time, timedelta
@@ -17,7 +16,7 @@ from gvm_stream.tasks.data.sources import read_rows
 ROWS = [
     {"prompt": "1, 2; how many?", "answer": "2", "level": "1"},
     {"prompt": 'A "line"\nand another', "answer": "1.50", "level": "2"},
-    {"prompt": "é?", "answer": "0.00001", "level": "3"},
+    {"prompt": "Wie groß ist die Fläche?", "answer": "0.00001", "level": "3"},
 ]
 NAMES = list(ROWS[0])
 LINES = "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in ROWS)
@@ -67,51 +66,27 @@ def test_text_files_hold_the_same_rows(tmp_path, name, encoding) -> None:
     assert found(tmp_path / name) == ROWS
 
 
-WESTERN = ["Où est l'hôtel? À côté", "¿Cuántos años?", "Quanto é a ação?", "Perché è così?", "Größe", "x² + £5 ÷ ½ €"]
-
-
-@pytest.mark.parametrize("rows", [1, 30])
-@pytest.mark.parametrize("prompt", WESTERN)
-def test_windows_1252_is_read_with_a_warning_that_shows_its_letters(tmp_path, caplog, prompt, rows):
-    (tmp_path / "rows.csv").write_text("prompt,answer,level\n" + f"{prompt},1,1\n" * rows, "cp1252")
-    for _ in range(2):
-        assert [row["prompt"] for row in found(tmp_path / "rows.csv")] == [prompt] * rows
-    (warning,) = caplog.messages
-    assert "rows.csv' as Windows-1252" in warning
-    assert all(letter in warning for letter in prompt if not letter.isascii())
-
-
 @pytest.mark.parametrize(
-    ("prompt", "encoding"),
+    "second",
     [
-        ("Ile jabłek ma Małgosia?", "cp1250"),
-        ("Kolik jablek má každý?", "cp1250"),
-        ("Hány almája van Győzőnek?", "cp1250"),
-        ("Doğru cevap kaç?", "cp1254"),
-        ("Kiek obuolių liko iš jų?", "cp1257"),
-        ("Реши 1+1", "cp1251"),
+        "prompt,answer,level\nb,2,y",
+        '\ufeff"prompt","answer","level"\nb,2,y',
+        " Prompt , ANSWER ,level\nb,2,y",
+        "level,answer,prompt\ny,2,b",
+        "answer,prompt\n2,b",
+        "prompt,answer,topic,more\nb,2,y,z",
     ],
 )
-def test_another_code_page_is_refused_with_its_cause(tmp_path, prompt, encoding):
-    (tmp_path / "rows.csv").write_text(f"prompt,answer,level\n{prompt},1,1\n", encoding)
-    with pytest.raises(DataError, match="UTF-8"):
-        found(tmp_path / "rows.csv")
+def test_the_header_of_a_joined_table_names_the_rows_below_it(tmp_path, second):
+    (tmp_path / "rows.csv").write_text(f"prompt,answer,level\na,1,x\n{second}\n", "utf-8")
+    rows = read_rows(DataSection(train=str(tmp_path / "rows.csv")), "train")
+    assert [(row.number, row.prompt, row.answer) for row in rows] == [(2, "a", "1"), (4, "b", "2")]
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "cp1252"])
-@pytest.mark.parametrize("name", ["rows.csv", "rows.csv.gz"])
-@pytest.mark.parametrize("position", [(1 << 16) - 1, (1 << 17) - 1, 1 << 20])
-def test_the_only_accent_may_come_late(tmp_path, name, encoding, position):
-    text = "prompt,answer,level\n".ljust(position - 5, "x") + ",1,1\né,2,2\n"
-    content = text.encode(encoding)
-    (tmp_path / name).write_bytes(gzip.compress(content) if name.endswith(".gz") else content)
-    assert found(tmp_path / name, source="csv")[-1]["prompt"] == "é"
-
-
-def test_utf_8_is_utf_8_however_garbled_it_looks(tmp_path, caplog):
-    prompt = "Ã©Â¿\ufffd\x81§¶Ж中" * 20
-    (tmp_path / "rows.csv").write_text(f"prompt,answer,level\n{prompt},1,1\n", "utf-8")
-    assert (found(tmp_path / "rows.csv")[0]["prompt"], caplog.messages) == (prompt, [])
+def test_cells_that_are_names_of_columns_make_no_header(tmp_path):
+    (tmp_path / "rows.csv").write_text("answer,prompt,A,B\nA,Which point?,A,B\nB,prompt,B,A\n")
+    rows = read_rows(DataSection(train=str(tmp_path / "rows.csv")), "train")
+    assert [row.answer for row in rows] == ["A", "B"]
 
 
 def test_a_header_in_upper_case_is_taken(tmp_path) -> None:

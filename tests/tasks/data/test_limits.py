@@ -66,6 +66,17 @@ def test_a_broken_array_is_refused(tmp_path, text):
         rows_of(tmp_path / "rows.json")
 
 
+@pytest.mark.parametrize(
+    "row", ["{0}{0}{0}", '"a\nb",{0}{0}{0}', '{0}"a\n",{0}"b\n",{0}', 'a"b,{0}{0}{0}', '"a\\",{0}{0}{0}']
+)
+def test_the_values_of_a_table_are_counted_wherever_its_quotation_marks_are(tmp_path, monkeypatch, row):
+    monkeypatch.setattr("gvm_stream.tasks.data.csv_and_excel.MAX_VALUES", 10)
+    quoted = '"' + 'a, ""b"",\n' * 20 + '",1\n'
+    (tmp_path / "rows.csv").write_text("prompt,answer\n" + quoted * 20 + row.format("1,1,1,1,") + "\n")
+    with pytest.raises(DataError, match=r"row 22 is too large: .* values"):
+        rows_of(tmp_path / "rows.csv")
+
+
 @pytest.mark.parametrize(("name", "start"), [("rows.jsonl", '{"prompt": "'), ("rows.csv", "prompt,answer\n")])
 def test_a_huge_file_without_a_line_break_is_refused_in_little_memory(tmp_path, name, start):
     with (tmp_path / name).open("w") as file:

@@ -11,18 +11,18 @@ from gvm_stream.config.verifier import used_kinds
 from gvm_stream.errors import DataError
 from gvm_stream.tasks.data.categories import Categories
 from gvm_stream.tasks.data.chat_template import PromptEncoder
+from gvm_stream.tasks.data.decimal_commas import DecimalCommas
 from gvm_stream.tasks.data.duplicates import Repeats
 from gvm_stream.tasks.data.limits import NO_MEMORY
 from gvm_stream.tasks.data.prompt_store import ROWS_SHOWN, describe_bad_rows, describe_unused_images
 from gvm_stream.tasks.data.prompts import BadRow, Prompt, label
-from gvm_stream.tasks.data.row_check import (
-    Problem,
-)
+from gvm_stream.tasks.data.row_check import Problem, row_kinds
 from gvm_stream.tasks.data.rows.prompt import read_prompts
-from gvm_stream.tasks.data.sources import Split, source_rows
+from gvm_stream.tasks.data.sources import Split, has_semicolons, source_rows
 from gvm_stream.tasks.images.marks import SHOWN
 from gvm_stream.tasks.images.store import ImageStore
 from gvm_stream.tasks.images.unused import UnusedImages
+from gvm_stream.verify.gold_answers import NUMBER_READERS
 
 
 class SourceRows:
@@ -44,11 +44,14 @@ class SourceRows:
         """Result of each row, by its number."""
         self._columns = Categories(source.data)
         self.unused_images = UnusedImages(getattr(source.data, split))
+        numbers = DecimalCommas()
         try:
             for row, found in read_prompts(source.data, verifier, encoder, split, rows, source.name, store):
                 self.rows[row.number] = found
                 if isinstance(found, Prompt):
                     self._columns.add(row.columns, found.answer)
+                    if NUMBER_READERS.intersection(row_kinds(row, verifier)):
+                        numbers.add(row.number, row.answer)
                 if not source.data.images:
                     self.unused_images.add(row.columns)
         except MemoryError:
@@ -57,6 +60,7 @@ class SourceRows:
         categories = self._columns.found() if split == "train" and not source.data.label_columns else {}
         self.categories = {name: dict(zip(self._ids, labels, strict=True)) for name, labels in categories.items()}
         """Maps each column that looks like a category, and the id of a prompt, to its value."""
+        self.rows |= numbers.problems(lambda: has_semicolons(source.data, split))
         self._repeats = Repeats(self.prompts(), verifier, source.data)
         self.rows |= self._repeats.problems()
 
