@@ -79,6 +79,7 @@ class EnvironmentWorker:
         self._rollouts: dict[int, asyncio.Task[None]] = {}
         self._catalog: Catalog | None = None
         self._messages: asyncio.Queue[ToEnvironment | None] = asyncio.Queue()
+        self._unplayable = False
 
     def run(self) -> None:
         """Answer messages until there are no more. Functions are imported before an event loop runs, since their
@@ -146,12 +147,14 @@ class EnvironmentWorker:
             ended = await play(begin)
         except Unplayable as error:
             self._link.send(Ready(problem=str(error)))
+            self._unplayable = True
             self._messages.put_nowait(None)
             return
         except BaseException as error:  # the user's code may raise anything, or call exit()
             ended = failed(error)
         self._link.revoke(begin.rollout)
-        self._link.send(msgspec.structs.replace(ended, rollout=begin.rollout))
+        if not self._unplayable:  # the other rollouts are cancelled then, which is no error of theirs
+            self._link.send(msgspec.structs.replace(ended, rollout=begin.rollout))
 
 
 def main() -> int:
