@@ -67,11 +67,14 @@ def text_encoding(file: IO[bytes]) -> str:
     if sample.isascii():
         return "utf-8"
     import chardet
+    import ftfy
 
     found = chardet.detect(
         sample, max_bytes=len(sample), include_encodings=CANDIDATES, compat_names=False, no_match_encoding="utf-8"
     )
-    return "cp1252" if found["encoding"] == "cp1252" else "utf-8"
+    # To chardet, a file that is partly UTF-8 looks like Windows-1252. ftfy knows the garbled text that this gives.
+    is_western = found["encoding"] == "cp1252" and not ftfy.is_bad(sample.decode("cp1252", "replace"))
+    return "cp1252" if is_western else "utf-8"
 
 
 def undecodable(error: UnicodeDecodeError, place: str = "") -> str:

@@ -62,8 +62,9 @@ def test_another_code_page_is_refused_with_its_cause_however_late_it_shows(tmp_p
             prompts_of(tmp_path, table([*before, *[prompt] * 30]).encode(encoding))
 
 
-def test_utf_8_after_a_row_in_windows_1252_is_refused(tmp_path):
-    content = table(["A café has 3 cakes.", *SUMS * 4]).encode("cp1252") + "What is 196 ÷ 4?,49\n".encode() * 50
+@pytest.mark.parametrize("prompt", WESTERN)
+def test_utf_8_after_a_row_in_windows_1252_is_refused(tmp_path, prompt):
+    content = table(["A café has 3 cakes.", *SUMS]).encode("cp1252") + f"{prompt},1\n".encode()
     with pytest.raises(DataError, match="save it as UTF-8"):
         prompts_of(tmp_path, content)
 
