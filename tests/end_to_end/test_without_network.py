@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support import ROOT
-from tests.support.dead_hub import EXAMPLE, cache_model, dead_hub
+from tests.support.dead_hub import cache_model, cache_rows, dead_hub
 from tests.support.stream_processes import CONFIG, overrides, report
 from tests.support.user_process import python
 
@@ -15,6 +15,7 @@ pytestmark = [pytest.mark.stream, pytest.mark.timeout(300)]
 @pytest.fixture
 def variables(tmp_path):
     cache_model(tmp_path / "hub", "org/tiny")
+    cache_rows(tmp_path / "hub", "org/sums")
     with dead_hub("silent") as address:
         places = {"HF_HOME": str(tmp_path), "HF_HUB_CACHE": str(tmp_path / "hub"), "PYTHONPATH": str(ROOT)}
         yield places | {"HF_ENDPOINT": address, "HF_HUB_OFFLINE": "0"}
@@ -22,9 +23,9 @@ def variables(tmp_path):
 
 @pytest.mark.essential
 def test_train_uses_the_cache_and_leaves_the_script_online(tmp_path, variables):
-    call = f"""import os, gvm_stream
-gvm_stream.train("org/tiny", "{EXAMPLE}/heldout.jsonl", reward="math", steps=1, output_dir="run", prompts_per_step=4,
-    max_tokens=12, config={{"eval.prompts": 4, "metrics.port": 0}})
+    call = """import os, gvm_stream
+gvm_stream.train("org/tiny", "org/sums", reward="math", steps=1, output_dir="run", prompts_per_step=4,
+    max_tokens=12, config={"eval.prompts": 4, "metrics.port": 0})
 assert os.environ["HF_HUB_OFFLINE"] == "0"
 """
     said = python(tmp_path, "-c", call, **variables)

@@ -13,7 +13,7 @@ from itertools import chain
 from operator import itemgetter
 from pathlib import Path
 from types import MappingProxyType
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from gvm_stream.common.files import text_encoding, undecodable
 from gvm_stream.config import DataSection, ReasoningGymSection, VerifierSection
@@ -23,6 +23,7 @@ from gvm_stream.config.data import Split as Split
 from gvm_stream.config.verifier import used_kinds
 from gvm_stream.dependencies.installed import install_advice
 from gvm_stream.errors import ConfigError, DataError
+from gvm_stream.tasks.cached_datasets import cached_splits
 from gvm_stream.tasks.data.arrow import check_files, holds_bytes, spare_address_space
 from gvm_stream.tasks.data.column_template import template_columns
 from gvm_stream.tasks.data.columns import cell, column_names, listed, nearest, other_spellings
@@ -313,8 +314,7 @@ def _loaded_rows(data: DataSection, source: str, path: str, split: str, where: s
                 yield from parquet_rows(path, images=data.images)
             elif source == "parquet":
                 yield from load("parquet", data_files=path, split="train")
-            elif (folder / "dataset_dict.json").is_file():
-                saved = load_from_disk(path)
+            elif saved := cached_splits(path, data.name, data.revision, where) or _saved_splits(folder):
                 if split not in saved:
                     raise DataError(f"{where} has no split {split!r}; its splits are {', '.join(saved)}")
                 yield from rows(saved[split])
@@ -326,6 +326,12 @@ def _loaded_rows(data: DataSection, source: str, path: str, split: str, where: s
             raise
         except (DatasetsError, RuntimeError) as error:  # the latter for data sets with a loading script
             raise ValueError(str(error)) from error
+
+
+def _saved_splits(folder: Path) -> Mapping[str, Any] | None:
+    from datasets import load_from_disk
+
+    return load_from_disk(str(folder)) if (folder / "dataset_dict.json").is_file() else None
 
 
 def _reasoning_gym_rows(section: ReasoningGymSection, split: Split, *, entries: bool) -> Iterator[RawRow]:
