@@ -7,6 +7,7 @@ from functools import cached_property, partial
 
 from msgspec.structs import replace
 
+from gvm_stream.common.error_kinds import kind_of
 from gvm_stream.config import Config
 from gvm_stream.config.verifier import used_kinds
 from gvm_stream.producers.engine_thread import EngineThread
@@ -19,10 +20,10 @@ from gvm_stream.tasks.environments import messages as m
 from gvm_stream.tasks.environments.agents.history import ChatHistory
 from gvm_stream.tasks.environments.agents.request import InvalidRequest, read_request
 from gvm_stream.tasks.environments.agents.response import response_body
-from gvm_stream.tasks.environments.notices import kind_of
 from gvm_stream.tasks.environments.tools.call_parsing import ToolSyntax
 from gvm_stream.tasks.environments.tools.check import template_problem
 from gvm_stream.verify.outages.watch import OutageWatch
+from gvm_stream.verify.verdict import VerdictUnscorable
 
 
 class AgentEpisodes(Episodes):
@@ -48,7 +49,10 @@ class AgentEpisodes(Episodes):
         result = ended.result or m.AgentResult(response="")
         takes_reward = "agent" in ((item.kind,) if item.kind else used_kinds(self._config.verifier))
         if takes_reward and not (result.verdict or episode.exhausted or ended.blame):
-            raise self._failure("agent: it returned no reward; expected a number, or a reward that judges its response")
+            expected = "expected a number, or a reward that judges its response"
+            raise self._failure(
+                VerdictUnscorable(f"agent: it returned no reward; {expected}", "environment", raised=True)
+            )
         if result.verdict and not takes_reward:
             self._notices.tell(
                 "unused reward",

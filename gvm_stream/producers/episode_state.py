@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Sequence
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 import trio
 
@@ -21,6 +21,7 @@ class EpisodeOver(Exception):
 
     def __init__(self, finish: str = "", error: str = "", verdict: Verdict | None = None) -> None:
         super().__init__(finish, error, verdict)
+        self.verdict = verdict
 
 
 class AbortSignal:
@@ -49,9 +50,22 @@ class AbortSignal:
             wait.cancel()
 
 
+class Reply(NamedTuple):
+    """What the engine has generated for one request of an episode."""
+
+    context: int
+    """Hash of the tokens before it."""
+    completion: Completion
+
+
 class Episode:
-    def __init__(self, request: Request) -> None:
+    def __init__(self, request: Request, replies: Sequence[Reply] = (), *, any_context: bool = False) -> None:
+        """The episode gets the `replies` of an earlier one again wherever it has the same context, because sampling
+        anew after an error would favour the replies that cause none. With `any_context` it gets them in their order,
+        and is then only fit for experiments."""
         self.request = request
+        self.replies: list[Reply] = []
+        self._earlier, self._any_context = [*replies], any_context
         self.aborted = AbortSignal()
         self.tokens = 0
         """Number of tokens of the turns that have ended."""
@@ -61,6 +75,7 @@ class Episode:
 
     def restart(self) -> None:
         self.discarded, self.tokens = self.discarded + self.tokens, 0
+        self._earlier, self.replies = [*self.replies, *self._earlier], []
         self.transcripts: defaultdict[str, Transcript] = defaultdict(Transcript)
         self.used = 0
         """Number of tokens that count against `request.max_tokens`."""
@@ -72,6 +87,14 @@ class Episode:
         self.waited = 0.0
         """Seconds since the last turn that count against `environment.timeout_s`."""
         self.extra_cost = 0.0
+
+    def earlier_reply(self, context: int, max_tokens: int) -> Completion | None:
+        """Return the reply that is to be given again, if any."""
+        for index, reply in enumerate(self._earlier):
+            if (self._any_context or reply.context == context) and reply.completion.tokens.size <= max_tokens:
+                self.discarded -= reply.completion.tokens.size  # they were counted with the earlier episode
+                return self._earlier.pop(index).completion
+        return None
 
     def speaker_of(self, prompt: Sequence[int]) -> str:
         """Return the conversation that a prompt continues, or a new one."""

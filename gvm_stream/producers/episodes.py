@@ -11,12 +11,13 @@ import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from itertools import count
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 import numpy as np
 import trio
 
+from gvm_stream.common.error_kinds import kind_of
 from gvm_stream.config import Config
 from gvm_stream.producers.engine_thread import Completed, EngineThread
 from gvm_stream.producers.engines.base import Completion, Request
@@ -27,23 +28,32 @@ from gvm_stream.producers.environment_worker import (
     EpisodeWorkers,
     ProcessEnded,
 )
-from gvm_stream.producers.episode_state import AbortSignal, Episode, EpisodeOver
+from gvm_stream.producers.episode_state import AbortSignal, Episode, EpisodeOver, Reply
 from gvm_stream.producers.episode_time import EpisodeTimer
 from gvm_stream.producers.extra_requests import FIRST_ID
 from gvm_stream.producers.relay import Relay
 from gvm_stream.producers.stop_strings import FIRST_PIECE, StopStrings, first_tokens
 from gvm_stream.producers.verdict_waits import Holds
+from gvm_stream.sample import SampleKind
 from gvm_stream.tasks.environments import messages as m
 from gvm_stream.tasks.environments.agents.request import TurnLimits, without_effect
-from gvm_stream.tasks.environments.notices import Notices, kind_of
+from gvm_stream.tasks.environments.notices import Notices
+from gvm_stream.verify.outages.errors import ErrorTracer
 from gvm_stream.verify.outages.watch import OutageWatch
 from gvm_stream.verify.reward.success import with_success
-from gvm_stream.verify.verdict import Cause, Verdict, VerdictScored, VerdictUnscorable
+from gvm_stream.verify.verdict import Verdict, VerdictScored, VerdictUnscorable
 
 NO_REWARD = VerdictScored(0.0, rule="ended without a reward")
 """The verdict on an episode that has ended without a reward, for lack of tokens or by a mistake of the model."""
+NO_EVIDENCE = VerdictUnscorable("it has ended early", "environment")
+"""The verdict on a trial that shows neither an error nor that the environment works."""
+KIND = "environment"
+"""The name under which outages and errors of episodes are followed."""
+PLAYS = 3
+"""Number of times that an episode is played if its errors do not repeat in trials."""
 CONTROL_TRIES = 4
-"""Number of times that a control is played if it fails in a way that the model may have caused."""
+"""Number of times that a control is played if it fails in a way that the model may have caused: first with its old
+replies, which need not fit an environment that draws at random, and then with new ones."""
 MAX_REFUSALS = 32
 """Number of requests without room after which an episode is ended, since it may retry forever."""
 Inbox = trio.MemoryReceiveChannel[EnvironmentEvent]
@@ -53,13 +63,21 @@ class _RetryEpisode(Exception):
     """Another rollout has ended the process of an episode."""
 
 
+class Played(NamedTuple):
+    """An episode as far as it is needed to play it again."""
+
+    request: Request
+    replies: Sequence[Reply]
+
+
 class Episodes(Relay):
     NAME = "environment"
 
     def __init__(
         self, config: Config, engine: EngineThread, workers: EpisodeWorkers, outages: OutageWatch | None = None
     ) -> None:
-        """With `outages`, episodes that fail because a service is down are played again when it is back."""
+        """With `outages`, episodes that fail because a service is down are played again when it is back, and
+        those whose replies cause an error are failures."""
         super().__init__(engine, workers.nursery)
         self._processes, self._config = workers.processes, config
         self.timer, self._notices = EpisodeTimer(), Notices()
@@ -70,6 +88,7 @@ class Episodes(Relay):
         self._episodes: dict[int, Episode] = {}
         self._numbers = count()
         self._outages, self._holds = outages, Holds()
+        self._errors = self._tracer(outages) if outages else None
         self._loading = trio.Lock()
         self._stops: StopStrings | None = None
         self._discarded = 0
@@ -100,44 +119,76 @@ class Episodes(Relay):
 
     # --- a rollout ---
 
-    async def _run(self, episode: Episode) -> None:
-        watched = self._outages if not episode.aborted.is_set() else None
-        completion = await (self._retry_after_outage(episode.request, watched) if watched else self._complete(episode))
-        del self._episodes[episode.request.id]
-        self._out.send_nowait(Completed([completion]))
+    def _tracer(self, outages: OutageWatch) -> ErrorTracer[Any]:
+        """Agents and tools may have effects, so nothing is repeated if the user has switched off controls."""
+        tracer = ErrorTracer[Any](outages, may_repeat=outages.waits)
+        tracer.more_to_come = lambda: len(self._episodes) > tracer.waiting
+        return tracer
 
-    async def _retry_after_outage(self, request: Request, outages: OutageWatch) -> Completion:
-        """Return an episode from a time at which the environment worked."""
+    async def _run(self, episode: Episode) -> None:
+        watched = self._outages and not episode.aborted.is_set()
+        completion = await (self._watched(episode.request) if watched else self._complete(episode))
+        del self._episodes[episode.request.id]
+        extra_tokens, self._discarded = max(0, completion.extra_tokens + self._discarded), 0
+        self._out.send_nowait(Completed([msgspec.structs.replace(completion, extra_tokens=extra_tokens)]))
+
+    async def _watched(self, request: Request) -> Completion:
+        """Return an episode from a time at which the environment worked, as a failure if its replies cause an error."""
+        assert self._outages
+        assert self._errors
         played: list[Completion] = []
+        case = Played(request, ())
 
         async def attempt(*, control: bool) -> list[Verdict]:
+            nonlocal case
             if control:
-                completion = await self._control(request)
-            else:
-                self._episodes[request.id] = Episode(request)
-                played.append(completion := await self._complete_or_abort(self._episodes[request.id]))
+                return await self._control(case)
+            episode = self._episodes[request.id] = Episode(request, case.replies)
+            played.append(await self._complete_or_abort(episode))
             await trio.lowlevel.checkpoint_if_cancelled()
-            verdict = completion.verdict or (completion.result and completion.result.verdict)
-            return [verdict] if verdict and not completion.stand_in else []  # which has not asked the service
+            case = Played(request, episode.replies or case.replies)
+            return _verdicts(played[-1])
 
         with self._holds.hold([request.id]) as held:
-            await outages.score(attempt, kind="environment", prompt=request.judged.prompt, tries=1)
+            for _ in range(PLAYS):
+                verdicts = await self._outages.score(attempt, kind=KIND, prompt=request.judged.prompt, tries=1)
+                if not (verdicts and played[-1].sampled.size):
+                    break
+                if isinstance(verdict := verdicts[0], VerdictScored):
+                    self._errors.examples[KIND].add(case, verdict)
+                    break
+                evaluation = request.kind is SampleKind.EVALUATION
+                verdict = await self._errors.decide(KIND, case, verdict, self._trial, evaluation=evaluation)
+                if isinstance(verdict, VerdictUnscorable):
+                    break
+                if verdict.error:
+                    played[-1] = msgspec.structs.replace(played[-1], finish="stop", error="", verdict=verdict)
+                    break
         last = played.pop() if played else Episode(request).completion("abort")
         if held.cancelled_caught:
             last = msgspec.structs.replace(last, finish="abort", verdict=None)
-        discarded, self._discarded = self._discarded + sum(one.sampled.size + one.extra_tokens for one in played), 0
-        return msgspec.structs.replace(last, extra_tokens=last.extra_tokens + discarded)
+        self._discarded += sum(one.sampled.size + one.extra_tokens for one in played)
+        return last
 
-    async def _control(self, request: Request) -> Completion:
+    async def _control(self, case: Played) -> list[Verdict]:
         """Play an episode that only shows whether the environment works."""
         for _ in range(CONTROL_TRIES):
-            other = msgspec.structs.replace(request, id=FIRST_ID + next(self._numbers))
-            completion = await self._complete_or_abort(Episode(other))
-            self._discarded += completion.sampled.size + completion.extra_tokens
-            verdict = completion.verdict
+            completion = await self._replay(case.request, case.replies)
+            verdict, case = completion.verdict, Played(case.request, ())
             raised = isinstance(verdict, VerdictUnscorable) and verdict.cause != "timeout" and not verdict.fault
             if not (raised or completion.stand_in):
                 break
+        return _verdicts(completion)
+
+    async def _trial(self, row: Played, response: Played) -> Verdict:
+        return next(iter(_verdicts(await self._replay(row.request, response.replies))), NO_EVIDENCE)
+
+    async def _replay(self, request: Request, replies: Sequence[Reply]) -> Completion:
+        """Play an episode that is no rollout. The engine only generates what it needs beyond `replies`."""
+        other = msgspec.structs.replace(request, id=FIRST_ID + next(self._numbers))
+        completion = await self._complete_or_abort(Episode(other, replies, any_context=True))
+        self._discarded += completion.sampled.size + completion.extra_tokens
+        await trio.lowlevel.checkpoint_if_cancelled()
         return completion
 
     async def _complete_or_abort(self, episode: Episode) -> Completion:
@@ -222,11 +273,13 @@ class Episodes(Relay):
         assert isinstance(ended, m.EpisodeEnded)
         episode.exhausted |= ended.blame == "limit" and bool(episode.transcripts)
         if ended.problem and not (episode.exhausted or (ended.blame and episode.transcripts)):
-            raise self._failure(f"{self.NAME}: {ended.problem}", ended, "environment" if event else "timeout")
+            raise self._failure(error_of(f"{self.NAME}: {ended.problem}", ended, timed_out=not event), ended)
         if not episode.transcripts:
             too_long = f"its first prompt is longer than data.max_prompt_tokens = {self._max_prompt_tokens}"
             why = too_long if episode.exhausted else "expected a request through the client of its rollout"
-            raise self._failure(f"{self.NAME}: it returned without calling the model; {why}")
+            raise self._failure(
+                VerdictUnscorable(f"{self.NAME}: it returned without calling the model; {why}", "environment")
+            )
         if ended.problem:
             kind = "truncated" if episode.exhausted else "a failure of the model"
             self._notices.tell(f"{kind} {ended.origin}", f"a rollout counts as {kind}, after {ended.problem}")
@@ -258,17 +311,16 @@ class Episodes(Relay):
                 return msgspec.structs.replace(event, problem=problem, result=None)
         return m.EpisodeEnded(rollout=rollout, problem=problem)
 
-    def _failure(self, reason: str, ended: m.EpisodeEnded | None = None, cause: Cause = "environment") -> EpisodeOver:
-        """Return the end of an unscorable episode. The user is told of the first of each kind."""
+    def _failure(self, error: VerdictUnscorable, ended: m.EpisodeEnded | None = None) -> EpisodeOver:
+        """Return the end of an episode with an error. The user is told of the first of each kind."""
         origin, traceback = (ended.origin, ended.traceback) if ended else ("", "")
-        if ended and traceback and cause != "timeout" and not ended.fault:
-            traceback += "If this is the model's mistake, catch it and return a low reward."
-        self._notices.tell(origin or kind_of(reason), f"a rollout has no reward: {reason}\n{traceback}".strip())
-        return EpisodeOver(verdict=VerdictUnscorable(reason, cause, ended.fault if ended else ""))
+        text = f"a rollout has ended with an error: {error.reason}\n{traceback}".strip()
+        self._notices.tell(origin or kind_of(error.reason), text)
+        return EpisodeOver(verdict=error)
 
     def _crash(self, reason: str) -> EpisodeOver:
         self._notices.tell(reason, f"{reason}, and is restarted; its output is in the producer's log")
-        return EpisodeOver("error", reason)
+        return EpisodeOver("error", reason, VerdictUnscorable(reason, "crashed", raised=True))
 
     # --- a turn ---
 
@@ -314,13 +366,12 @@ class Episodes(Relay):
         while left := request.max_tokens - len(tokens):
             context, size = [*prompt, *tokens], min(left, max(FIRST_PIECE, len(tokens))) if stops else left
             piece = msgspec.structs.replace(request, prompt_tokens=np.array(context, np.int32), max_tokens=size)
-            (end,) = self._generate([piece])
-            if episode.aborted.is_set():
-                self._engine.abort([request.id])
-            done = await end.receive()
+            key = hash(tuple(context))
+            done = episode.earlier_reply(key, size) or await self._from_engine(episode, piece)
             if done.finish in ("abort", "error"):
                 episode.transcripts[speaker].add(context, done)
                 raise EpisodeOver(done.finish, done.error)
+            episode.replies.append(Reply(key, done))
             tokens, logprobs = tokens + done.tokens.tolist(), logprobs + done.logprobs.tolist()
             if stops and (found := (await self._stop_strings()).find(tokens, stops)):
                 with_stop, surplus, tokens = tuple(tokens[: found[0]]), len(tokens) - found[0], found[1]
@@ -334,7 +385,27 @@ class Episodes(Relay):
             tokens=tuple(tokens), logprobs=tuple(logprobs), truncated=done.finish == "length", with_stop=with_stop
         )
 
+    async def _from_engine(self, episode: Episode, request: Request) -> Completion:
+        (end,) = self._generate([request])
+        if episode.aborted.is_set():
+            self._engine.abort([request.id])
+        return await end.receive()
+
     async def _stop_strings(self) -> StopStrings:
         async with self._loading:
             self._stops = self._stops or await trio.to_thread.run_sync(StopStrings.of, self._config)
         return self._stops
+
+
+def error_of(reason: str, ended: m.EpisodeEnded, *, timed_out: bool) -> VerdictUnscorable:
+    """Return the error of an episode or a tool call. One without an `origin` is no exception, but was dropped or has a
+    result that cannot be passed on."""
+    if timed_out:
+        return VerdictUnscorable(reason, "timeout", ended.fault, raised=not ended.fault)
+    return VerdictUnscorable(reason, "environment", ended.fault, raised=bool(ended.origin) and not ended.fault)
+
+
+def _verdicts(completion: Completion) -> list[Verdict]:
+    """Return the verdict of an episode; none if it has ended too early to have asked its services."""
+    verdict = completion.verdict or (completion.result and completion.result.verdict)
+    return [verdict] if verdict and not completion.stand_in else []

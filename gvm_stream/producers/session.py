@@ -86,6 +86,7 @@ class Session:
             config, pool, decode, metrics, self._delivery, version=lambda: self._updates.version, returned=self._ended
         )
         pool.outages.has_worked = link.welcome.settled > 0
+        pool.errors.more_to_come = lambda: bool(self._requests)
         self._told_version: int | None = None
         self._told_slots: int | None = None
         self._updates: WeightUpdates = WeightUpdates(

@@ -24,8 +24,9 @@ from gvm_stream.producers.environment_worker import (
     run_processes,
 )
 from gvm_stream.producers.episode_state import AbortSignal, Episode, EpisodeOver
-from gvm_stream.producers.episodes import Episodes
+from gvm_stream.producers.episodes import NO_EVIDENCE, Episodes, error_of
 from gvm_stream.producers.transcript import Transcript
+from gvm_stream.sample import SampleKind
 from gvm_stream.tasks.environments import messages as m
 from gvm_stream.tasks.environments.agents.request import TurnLimits
 from gvm_stream.tasks.environments.tools.call_parsing import ToolSyntax
@@ -34,6 +35,11 @@ from gvm_stream.verify.outages.watch import OutageWatch
 from gvm_stream.verify.verdict import Verdict, VerdictScored, VerdictUnscorable
 
 SPEAKER = "assistant"
+WORKED, RAISED = VerdictScored(1.0), VerdictScored(0.0)
+"""The verdicts on a call that has returned, and on one whose exception the model is told."""
+Arguments = dict[str, Any]
+CallEnd = m.ToolResult | EpisodeOver
+"""What the model is told about a call, or the end of the episode if there is nothing to tell."""
 
 
 class ToolEpisodes(Episodes):
@@ -45,9 +51,10 @@ class ToolEpisodes(Episodes):
         syntax: ToolSyntax,
         outages: OutageWatch | None = None,
     ) -> None:
-        """With `outages`, a call that fails because its service is down is repeated when that is back."""
+        """With `outages`, a call that fails because its service is down is repeated when that is back, and a
+        call whose arguments make the tool hang or crash is a failure."""
         super().__init__(config, engine, workers)
-        self._tool_outages = outages
+        self._tool_outages, self._errors = outages, self._tracer(outages) if outages else None
         processes = workers.processes
         self._syntax, self._max_iterations = syntax, config.environment.max_tool_calling_iterations
         self._names = {schema["function"]["name"] for schema in processes[0].loaded.schemas}
@@ -76,48 +83,63 @@ class ToolEpisodes(Episodes):
         messages = await tool_loop(generate, partial(self._result, episode), self._names, self._max_iterations)
         return replace(episode.completion(), messages=json.dumps(messages))
 
-    async def _result(self, episode: Episode, name: str, arguments: dict[str, Any]) -> str:
+    async def _result(self, episode: Episode, name: str, arguments: Arguments) -> str:
         """Return what the model is told about a call. Raise EpisodeOver if there is nothing to tell."""
-        match event := await self._call_when_up(episode, name, arguments):
-            case m.ToolResult():
-                if event.failed:
-                    self._notices.tell_tool_error(name, event.text)
-                return event.text
-            case m.EpisodeEnded():
-                raise self._failure(
-                    event.problem, event, "environment" if episode.waited < self._timeout_s else "timeout"
-                )
-            case ProcessEnded():
-                raise self._crash(f"the process of tool {name} has ended")
-        raise EpisodeOver("abort")
+        end: CallEnd = EpisodeOver("abort")
+        with self._holds.hold([episode.request.id]):
+            watched = self._tool_outages and not episode.aborted.is_set()
+            end = await (self._watched_call if watched else self._call_once)(episode, name, arguments)
+        if isinstance(end, EpisodeOver):
+            raise end
+        if end.failed:
+            self._notices.tell_tool_error(name, end.text)
+        return end.text
 
-    async def _call_when_up(self, episode: Episode, name: str, arguments: dict[str, Any]) -> EnvironmentEvent | None:
-        """Return the end of a call from a time at which the tool worked, or None if the episode is aborted. Only
-        time-outs and errors of servers can be outages: the model must see those that its arguments have caused."""
-        ended: EnvironmentEvent | None = None
+    async def _watched_call(self, episode: Episode, name: str, arguments: Arguments) -> CallEnd:
+        """Return the end of a call from a time at which the tool worked. Only time-outs, crashes and errors of servers
+        can be outages: the model must see the exceptions that its arguments have caused."""
+        assert self._tool_outages
+        assert self._errors
+        kind, request = f"tool {name}", episode.request
+        ends: list[CallEnd] = []
 
         async def attempt(*, control: bool) -> list[Verdict]:
-            nonlocal ended
-            caller = Episode(episode.request) if control else episode
-            reply, inbox = trio.open_memory_channel[EnvironmentEvent](1)
-            call = m.ToolCall(rollout=next(self._numbers), name=name, arguments=json.dumps(arguments))
-            self._nursery.start_soon(self._call, caller, call, reply)
-            event = await caller.aborted.receive(inbox)
-            ended = ended if control else event
-            if isinstance(event, m.ToolResult) and event.fault:
-                return [VerdictUnscorable(f"tool {name}: {event.text[:200]}", "environment", event.fault)]
-            if isinstance(event, m.EpisodeEnded) and caller.waited >= self._timeout_s:
-                return [VerdictUnscorable(event.problem, "timeout")]
-            return [VerdictScored(1.0)] if isinstance(event, m.ToolResult) and not event.failed else []
+            end = await self._call_once(Episode(request) if control else episode, name, arguments)
+            if not control:
+                ends.append(end)
+            verdict = _verdict(name, end)
+            is_error = isinstance(verdict, VerdictUnscorable) and (verdict.raised or verdict.fault)
+            return [verdict] if is_error or verdict == WORKED else []
 
-        with self._holds.hold([episode.request.id]) as held:
-            if self._tool_outages and not episode.aborted.is_set():
-                await self._tool_outages.score(
-                    attempt, kind=f"tool {name}", prompt=episode.request.judged.prompt, tries=1
-                )
-            else:
-                await attempt(control=False)
-        return None if held.cancelled_caught else ended
+        async def trial(_: Arguments, other: Arguments) -> Verdict:
+            end = await self._call_once(Episode(request), name, other)
+            if other is arguments:
+                ends.append(end)
+            return _verdict(name, end)
+
+        await self._tool_outages.score(attempt, kind=kind, prompt=request.judged.prompt, tries=1)
+        verdict = _verdict(name, ends[-1])
+        if verdict == WORKED:
+            self._errors.examples[kind].add(arguments, WORKED)
+        elif isinstance(ends[-1], EpisodeOver) and verdict is not NO_EVIDENCE:
+            evaluation = request.kind is SampleKind.EVALUATION
+            verdict = await self._errors.decide(kind, arguments, verdict, trial, evaluation=evaluation)
+            if isinstance(verdict, VerdictScored) and verdict.error:
+                return EpisodeOver("stop", verdict=verdict)
+        return ends[-1]
+
+    async def _call_once(self, episode: Episode, name: str, arguments: Arguments) -> CallEnd:
+        reply, inbox = trio.open_memory_channel[EnvironmentEvent](1)
+        call = m.ToolCall(rollout=next(self._numbers), name=name, arguments=json.dumps(arguments))
+        self._nursery.start_soon(self._call, episode, call, reply)
+        match event := await episode.aborted.receive(inbox):
+            case m.ToolResult():
+                return event
+            case m.EpisodeEnded():
+                return self._failure(error_of(event.problem, event, timed_out=episode.waited >= self._timeout_s), event)
+            case ProcessEnded():
+                return self._crash(f"the process of tool {name} has ended")
+        return EpisodeOver("abort")
 
     async def _call(self, episode: Episode, call: m.ToolCall, reply: trio.MemorySendChannel[EnvironmentEvent]) -> None:
         """Make a call. A plain function cannot be cancelled, so it keeps its process even if its rollout is aborted."""
@@ -146,6 +168,14 @@ class ToolEpisodes(Episodes):
             yield process
         finally:
             self._release.send_nowait(process)
+
+
+def _verdict(name: str, end: CallEnd) -> Verdict:
+    if isinstance(end, EpisodeOver):
+        return end.verdict or NO_EVIDENCE
+    if end.fault:
+        return VerdictUnscorable(f"tool {name}: {end.text[:200]}", "environment", end.fault)
+    return RAISED if end.failed else WORKED
 
 
 @asynccontextmanager

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 
 import trio
 
@@ -74,10 +75,16 @@ class Verdicts:
                     nursery.start_soon(self._score, [finished[index]], [item], (), started, begun.get(index))
                 else:
                     plain.append(index)
-            await self._pool.verify(
-                [items[index] for index in plain],
-                lambda at, verdict: self._end([finished[plain[at]]], [verdict], started),
-            )
+
+            def take(at: int, verdict: Verdict) -> None:
+                ended, item = finished[plain[at]], items[plain[at]]
+                if not is_evaluation(ended[0].id):
+                    self._end([ended], [verdict], started)
+                else:  # which counts even a response on which the verifier hangs
+                    nursery.start_soon(self._score, [ended], [item], (), started, partial(_known, verdict))
+
+            with self._pool.errors.scoring():
+                await self._pool.verify([items[index] for index in plain], take)
         if self._config.verifier.group == "auto" and not self.outage:
             await self.comparisons.see(items)
 
@@ -204,3 +211,7 @@ class Verdicts:
         ending = self._decode(completion.last_turn[-ANSWER_TOKENS:].tolist())
         last_line = (answer_text(ending, self._config.verifier.answer_marker) or ending).strip().rpartition("\n")[2]
         return last_line.rpartition("####")[2].strip()[-m.MAX_ANSWER_CHARACTERS :]
+
+
+async def _known(verdict: Verdict) -> list[Verdict]:
+    return [verdict]

@@ -7,7 +7,6 @@ the other parts, one response at a time, and combine them (`timeouts.py`).
 from __future__ import annotations
 
 import resource
-from collections import defaultdict
 from collections.abc import Callable, Collection, Sequence, Set
 from contextlib import suppress
 from functools import partial
@@ -19,7 +18,7 @@ from msgspec.structs import replace
 from gvm_stream.config.rules.rewards import verifier_problem
 from gvm_stream.config.verifier import MODEL_KINDS, VerifierSection, used_kinds
 from gvm_stream.verify import scoring
-from gvm_stream.verify.outages.errors import ScoredResponses
+from gvm_stream.verify.outages.errors import ErrorTracer
 from gvm_stream.verify.outages.watch import OutageWatch
 from gvm_stream.verify.parts.client import ServiceClient
 from gvm_stream.verify.parts.gather import Gathering, parts_of
@@ -29,6 +28,8 @@ from gvm_stream.verify.reward.success import within_group
 from gvm_stream.verify.stats import PoolStats as PoolStats
 from gvm_stream.verify.timeouts import Workers
 from gvm_stream.verify.verdict import CRASHED, Verdict, VerdictScored, VerifyItem
+
+MIN_TRIALS = 4
 
 
 def _ignore(index: int, verdict: Verdict) -> None:
@@ -49,7 +50,9 @@ class VerifierPool:
         self._workers = Workers(settings, self._template, self.stats)
         self._services: dict[str, list[ServiceClient]] = {}
         self._kinds: set[str] = set()
-        self.scored_responses: defaultdict[str, ScoredResponses] = defaultdict(ScoredResponses)
+        self.errors = ErrorTracer[tuple[VerifyItem, ...]](self.outages)
+        self.trials = anyio.CapacityLimiter(MIN_TRIALS)
+        """Limits the calls that trace errors, since each may get a worker of its own."""
         self._preparing = anyio.Lock()
 
     async def __aenter__(self) -> VerifierPool:
@@ -168,6 +171,7 @@ class VerifierPool:
             self._services |= dict.fromkeys(parts, services)
             for service in services:
                 await service.start()
+        self.trials.total_tokens = max(MIN_TRIALS, self.workers, self.concurrency)
         if self._services.keys() >= {*parts_of(settings)}:
             await self._workers.discard_idle()
         else:

@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
-from os.path import basename
-from traceback import extract_tb
 from typing import Literal
 
 import msgspec
 
 from gvm_stream.common.credentials import hidden
+from gvm_stream.common.error_kinds import place_of
 from gvm_stream.common.reward_signal import is_success
 from gvm_stream.verify.server_faults import Fault, causes, fault_of_error
-
-_LIBRARY = re.compile(r"/gvm_stream/|/lib/python3|^<frozen")
 
 
 class VerifyItem(msgspec.Struct, frozen=True, kw_only=True):
@@ -77,7 +73,7 @@ class VerdictScored(msgspec.Struct, frozen=True, tag="scored"):
     skipped: tuple[str, ...] = ()
     """The functions of a sum that have returned None."""
     error: str = ""
-    """The error that the response causes in the reward. It is a failure then, and `reward` is a stand-in."""
+    """The error that the response causes. It is a failure then, and `reward` is a stand-in."""
 
     @property
     def accepted(self) -> bool:
@@ -97,7 +93,8 @@ class VerdictUnscorable(msgspec.Struct, frozen=True, tag="unscorable"):
     fault: Fault = ""
     """Kind of server fault behind the failure, if any."""
     raised: bool = False
-    """True for an error of the reward's code that is neither a time-out nor a server's."""
+    """True for an error that is the response's failure if the response causes it: one of the user's code, but neither
+    a server's nor a time-out of the reward."""
 
 
 Verdict = VerdictScored | VerdictUnscorable
@@ -128,9 +125,8 @@ class Verifier(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
 
 def failed(kind: str, error: BaseException) -> VerdictUnscorable:
-    """The reason names the innermost line outside the installed packages, which is one of the user's code."""
-    frames = [frame for frame in extract_tb(error.__traceback__) if not _LIBRARY.search(frame.filename)]
-    where = f" (in {frames[-1].name}, {basename(frames[-1].filename)}, line {frames[-1].lineno})" if frames else ""
+    """Return the verdict for an exception of the verifier `kind`."""
+    where = place_of(error)
     if isinstance(error, MemoryError) or "allocate memory" in str(error):
         where += "; verifier.memory_mib may be too low"
     reason = f"verifier {kind} failed: {type(error).__name__}: {hidden(str(error))[:200]}{where}"

@@ -8,8 +8,9 @@ import pytest
 from msgspec.structs import replace
 
 from gvm_stream.broker.history.problems import hopeless
-from gvm_stream.broker.history.record import MAX_REASONS, OTHER_REASONS, Record
+from gvm_stream.broker.history.record import MAX_REASONS, Record
 from gvm_stream.broker.status import Reason
+from gvm_stream.common.error_kinds import OTHER_REASONS
 from gvm_stream.runner.display.terminal import gain, left
 from gvm_stream.stream.protocol import messages as m
 from tests.support.scripted_peers import Learner, Producer, Stage, config, ready, weights
@@ -81,7 +82,7 @@ def test_the_reason_for_missing_verdicts_reaches_status_and_report_and_ends_the_
 
 def test_a_few_missing_verdicts_are_counted_and_do_no_harm() -> None:
     record = Record()
-    new = [record.judge(f"reason {i}" if i % 2 else None) for i in range(200)]
+    new = [record.judge(f"reason {'x' * i}" if i % 2 else None) for i in range(200)]
     assert sum(new) == MAX_REASONS
     assert record.without_verdict[OTHER_REASONS] == 100 - MAX_REASONS
     assert hopeless(record) == ""

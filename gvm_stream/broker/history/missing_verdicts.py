@@ -10,6 +10,7 @@ from collections import Counter, defaultdict
 
 from gvm_stream.allocator.types import Failed, Outcome, Scored, Unscorable
 from gvm_stream.broker.history.problems import HOPELESS_SHARE, MIN_JUDGED
+from gvm_stream.common.error_kinds import most_frequent
 
 KEPT_BATCHES = 128
 
@@ -44,4 +45,4 @@ class MissingVerdicts:
         missing = total - reasons.pop("", 0)
         if missing <= total / 2 or (not skipped and (total < MIN_JUDGED or missing < HOPELESS_SHARE * total)):
             return ""
-        return f"{missing} of the last {total} rollouts got no verdict, most because of {reasons.most_common(1)[0][0]}"
+        return f"{missing} of the last {total} rollouts got no verdict, most because of {most_frequent(reasons)[0]}"

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from gvm_stream.broker.evaluation.heldout_rounds import EvalRound
 from gvm_stream.broker.history.record import Record
+from gvm_stream.common.error_kinds import most_frequent
 from gvm_stream.config import Config
 from gvm_stream.stream.report.diagnosis import (
     COMPARED,
@@ -42,7 +43,7 @@ def hopeless(record: Record, min_judged: int = MIN_JUDGED) -> str:
         return f"all of the first {judged} responses got no verdict: {TIMEOUT.reason}; raise verifier.timeout_s"
     if judged < min_judged or missing < HOPELESS_SHARE * judged:
         return ""
-    reason = max(record.without_verdict, key=record.without_verdict.__getitem__)
+    reason, _ = most_frequent(record.without_verdict)
     return f"{missing} of the first {judged} responses got no verdict, most of them because of: {reason}"
 
 

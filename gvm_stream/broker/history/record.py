@@ -16,13 +16,13 @@ from gvm_stream.broker.evaluation.heldout_rounds import EvalRound
 from gvm_stream.broker.history.entropy import EntropyTrend, entropy_trend
 from gvm_stream.broker.history.rows import EvalRow, StepRow, set_row
 from gvm_stream.broker.history.variance import VarianceHistory
+from gvm_stream.common.error_kinds import OTHER_REASONS, kind_of
 from gvm_stream.stream.protocol.messages import Evaluated, StepDone, StepStats
 from gvm_stream.stream.report.heldout_scores import Measure, choose_measure, paired_change, target_score
 from gvm_stream.stream.report.schema import DiagnosisKind
 from gvm_stream.verify.reward.history import PartMeans, RewardHistory
 
 MAX_REASONS = 20
-OTHER_REASONS = "other reasons"
 SUPERSEDED = (
     "the evaluations up to batch {} do not compete with later ones, because the reward's code, the settings of "
     "evaluations or the release has changed since; their best model, if any, will be kept as checkpoints/best-N"
@@ -51,9 +51,9 @@ class Record(msgspec.Struct):
     judged: int = 0
     """Number of responses that the verifier has been asked about."""
     without_verdict: dict[str, int] = {}
-    """Maps each reason for a missing verdict to the number of responses. The first `MAX_REASONS` reasons are kept."""
+    """Maps the reasons for missing verdicts to their numbers of responses, as `count_reason` counts them."""
     reward_errors: dict[str, int] = {}
-    """The same for the errors that responses have caused in the reward, and for which they count as failures."""
+    """The same for the errors that responses have caused, and for which they count as failures."""
     lost: dict[str, int] = {}
     """Number of processes that have died, by role."""
     before_restart: tuple[int, int] = (0, 0)
@@ -230,8 +230,10 @@ class Record(msgspec.Struct):
 
 
 def count_reason(counts: dict[str, int], reason: str) -> bool:
-    """Count a reason, and return whether it is a new one. Those beyond the first `MAX_REASONS` are counted together."""
-    new = reason not in counts and len(counts) < MAX_REASONS
-    reason = reason if new or reason in counts else OTHER_REASONS
-    counts[reason] = counts.get(reason, 0) + 1
+    """Count a reason under the first one of its kind, and return whether it is that one. Kinds beyond the first
+    `MAX_REASONS` are counted together."""
+    known = next((one for one in counts if kind_of(one) == kind_of(reason)), None)
+    new = known is None and len(counts) < MAX_REASONS
+    key = reason if new else OTHER_REASONS if known is None else known
+    counts[key] = counts.get(key, 0) + 1
     return new

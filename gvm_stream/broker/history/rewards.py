@@ -44,7 +44,7 @@ def watch_verdict(state: RunState, item: WorkItem, result: AttemptResult, *, qua
     if state.record.judge(reason):
         log.warning("a response got no verdict: %s", reason)
     if result.error and count_reason(state.record.reward_errors, result.error):
-        log.warning("a response counts as a failure, because it makes the reward fail: %s", result.error)
+        log.warning("a response counts as a failure, because it causes an error: %s", result.error)
     if not (is_evaluation(item.rollout_id) or result.error):  # such a failure does not show that the row works
         state.unscorable.observe(item.prompt, result.outcome)
     reward = result.outcome.reward if isinstance(result.outcome, Scored) else None

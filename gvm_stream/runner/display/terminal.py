@@ -16,6 +16,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
+from gvm_stream.common.error_kinds import most_frequent
 from gvm_stream.config import UNLIMITED_STEPS
 from gvm_stream.errors import plain
 from gvm_stream.stream.protocol.messages import PeerStatus, Status
@@ -128,7 +129,7 @@ def without_verdict(reasons: dict[str, int]) -> str:
     """Return how many responses got no verdict, with the most frequent reason; empty if all got one."""
     if not reasons:
         return ""
-    reason, number = max(reasons.items(), key=lambda item: item[1])
+    reason, number = most_frequent(reasons)
     return f"{sum(reasons.values()):,} responses, {number:,} of them because of: {plain(reason)}"
 
 

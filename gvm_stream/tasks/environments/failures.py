@@ -1,4 +1,5 @@
-"""Describes the exceptions of the user's code, and tells those that are the model's fault from the others."""
+"""Describes the exceptions of the user's code, and recognises those with which a framework blames the model. The
+cause of all others is found by `verify/outages/errors.py`."""
 
 from __future__ import annotations
 
@@ -7,16 +8,16 @@ from traceback import extract_tb, format_exception
 from typing import Literal
 
 from gvm_stream.common.credentials import hidden
+from gvm_stream.common.error_kinds import kind_of, place_of
 from gvm_stream.tasks.environments.messages import EpisodeEnded, encodable
 from gvm_stream.tasks.environments.tools.results import UnsupportedResult
 from gvm_stream.verify.server_faults import causes, fault_of_error
 
-MAX_PROBLEM, MAX_TRACEBACK = 1000, 20_000
+MAX_PROBLEM, MAX_TRACEBACK = 800, 20_000
 """Largest numbers of characters."""
 LIMITS = {"MaxTurnsExceeded", "GraphRecursionError", "UsageLimitExceeded", "LengthFinishReasonError"}
 MISTAKES = {"ModelBehaviorError", "OutputParserException", "UnexpectedModelBehavior"}
-"""Exceptions of the OpenAI Agents SDK, LangChain, Pydantic AI and OpenAI's client. If they went unscored, the model's
-failures would be missing from accuracy and baseline."""
+"""Exceptions of the OpenAI Agents SDK, LangChain, Pydantic AI and OpenAI's client."""
 
 
 def failed(error: BaseException) -> EpisodeEnded:
@@ -31,7 +32,7 @@ def failed(error: BaseException) -> EpisodeEnded:
     classes = set() if fault else {one.__name__ for cause in causes(error) for one in type(cause).__mro__}
     return EpisodeEnded(
         rollout=0,
-        problem=encodable(f"{name}: {describe(inner)}"[:MAX_PROBLEM]),
+        problem=encodable(f"{name}: {describe(inner)}"[:MAX_PROBLEM] + place_of(inner)),
         traceback=encodable(hidden("".join(format_exception(error)))[-MAX_TRACEBACK:]),
         origin=encodable(f"{name} {last.filename}:{last.lineno}"),
         blame=_blame(classes),
@@ -43,9 +44,8 @@ def reported(problem: str) -> EpisodeEnded:
     """Return the end of a rollout whose error an environment has caught, and names only in a text."""
     down = re.search(r"Connect(ion)?\w*Error", problem)
     blame = _blame(set() if down else {*re.findall(r"\w+", problem)})
-    return EpisodeEnded(
-        rollout=0, problem=" ".join(hidden(problem).split()), blame=blame, fault="error" if down else ""
-    )
+    problem = " ".join(hidden(problem).split())
+    return EpisodeEnded(rollout=0, problem=problem, origin=kind_of(problem), blame=blame, fault="error" if down else "")
 
 
 def _blame(classes: set[str]) -> Literal["", "limit", "mistake"]:

@@ -1,4 +1,4 @@
-"""Verdicts of a pool that wait for the end of an outage."""
+"""Verdicts of a pool that wait for the end of an outage, and count the errors that responses cause as failures."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
 
 import anyio
-from msgspec.structs import replace
 
 from gvm_stream.config.verifier import ANSWER_KINDS, VerifierSection
 from gvm_stream.errors import StreamError
+from gvm_stream.verify.outages.reward_errors import RewardErrors
 from gvm_stream.verify.parts.gather import parts_of
 from gvm_stream.verify.pool import VerifierPool
-from gvm_stream.verify.verdict import Verdict, VerdictScored, VerdictUnscorable, VerifyItem
+from gvm_stream.verify.verdict import Verdict, VerifyItem
 
 SELF_CONTAINED = (ANSWER_KINDS - {"code"}) | {"format", "agent"}
 """Verifiers that depend on nothing but rollout and gold answer."""
@@ -58,40 +58,35 @@ async def score(
 ) -> list[Verdict]:
     """Return the verdicts on one response, or on several to one prompt, which are a group for the parts `comparing`.
     `first` is from `ask_together`."""
-    settings = pool.settings
+    if not items:
+        return []
+    kind = items[0].kind
+    errors = RewardErrors(pool, kind, comparing, evaluation=evaluation)
+    ranked = "judge" in comparing and "judge" in parts_of(pool.settings, kind)
 
     async def attempt(*, control: bool) -> list[Verdict]:
         nonlocal first
         begun, first = first, None
-        if begun:
-            return await begun()
-        asked = [replace(item, control=control) for item in items]
-        return await (pool.verify_group(asked, comparing, evaluation=evaluation) if comparing else pool.verify(asked))
-
-    if not items or not can_go_down(settings, items[0].kind):
-        return await attempt(control=False)
-    texts = {
-        item.messages or item.response for item in items if not item.truncated or settings.overlong.mode == "score"
-    }
-    ranked = "judge" in comparing and "judge" in parts_of(settings, items[0].kind)
-    asks_reward = len(texts) >= (2 if ranked else 1)
-    verdicts = await pool.outages.score(attempt, kind=items[0].kind, prompt=items[0].prompt, asks_reward=asks_reward)
-    if comparing or not asks_reward:  # in a group, an error cannot be traced to one response
+        verdicts = await (begun() if begun else errors.ask(items, control=control))
+        if comparing and not ranked:  # a judge that ranks is not asked about a single response
+            await errors.find_examples(items, verdicts)
         return verdicts
-    return [await _with_blame(pool, item, verdict) for item, verdict in zip(items, verdicts, strict=True)]
 
-
-async def _with_blame(pool: VerifierPool, item: VerifyItem, verdict: Verdict) -> Verdict:
-    """Return a failure in the place of an error that the response causes."""
-
-    async def verify(one: VerifyItem) -> Verdict:
-        return (await pool.verify([replace(one, control=True)]))[0]
-
-    scored = pool.scored_responses[item.kind]
-    if isinstance(verdict, VerdictScored):
-        scored.add(item, verdict)
-        return verdict
-    return await scored.blame(item, verdict, verify) if verdict.raised else verdict
+    texts = {item.messages or item.response for item in items if errors.is_complete(item)}
+    asks_reward, may_be_down = len(texts) >= (2 if ranked else 1), can_go_down(pool.settings, kind)
+    with pool.errors.scoring():
+        if may_be_down:
+            verdicts = await pool.outages.score(attempt, kind=kind, prompt=items[0].prompt, asks_reward=asks_reward)
+        else:
+            verdicts = await attempt(control=False)
+    settled: list[Verdict] = []
+    size = len(items) if comparing else 1
+    for start in range(0, len(items), size):
+        call = items[start : start + size], verdicts[start : start + size]
+        if asks_reward:
+            errors.keep_examples(*call)
+        settled += await errors.settled(*call) if may_be_down or evaluation else call[1]
+    return settled
 
 
 async def evaluate(
@@ -104,18 +99,10 @@ async def evaluate(
     async def score_one(index: int) -> None:
         found[index] = await score(pool, groups[index], comparing, evaluation=True)
 
-    async def blame_one(index: int) -> None:
-        if isinstance(verdict := found[index][0], VerdictUnscorable):
-            found[index] = [await _with_blame(pool, groups[index][0], verdict)]
-
     async def score_all() -> None:
         async with anyio.create_task_group() as scoring:
             for index in range(len(groups)):
                 scoring.start_soon(score_one, index)
-        if not comparing:  # an error that came before the first reward had no other response to be compared with
-            async with anyio.create_task_group() as scoring:
-                for index in range(len(groups)):
-                    scoring.start_soon(blame_one, index)
         tasks.cancel_scope.cancel()
 
     async with VerifierPool(settings) as pool, anyio.create_task_group() as tasks:

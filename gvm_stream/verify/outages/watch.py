@@ -1,7 +1,7 @@
 """Distinguishes an outage of a reward from a failure on one response, and waits for its end.
 
 After a failure, a control is scored. If that fails too, the reward is down: all work of its kind is held, and one task
-repeats the control with back-off. Work that fails while controls pass is unscorable.
+repeats the control with back-off. Work that fails while controls pass goes on to `errors.py`.
 
 Before the first success there is no control. A reward is then down if its server cannot be reached or refuses all
 calls; or if it fails on several prompts, either with a server's error or in a run in which it has worked before.
@@ -78,6 +78,23 @@ class OutageWatch:
     def held(self) -> int:
         return sum(len(one.held) for one in self._rewards.values())
 
+    @property
+    def waits(self) -> bool:
+        """False if the user has switched off controls and waiting."""
+        return bool(self._outage_s)
+
+    def add_control(self, kind: str, attempt: Attempt, verdicts: list[Verdict]) -> None:
+        """Take work that has been scored outside of `score` as a control."""
+        self._rewards[kind].controls.add(attempt, verdicts)
+
+    async def wait_until_up(self, kind: str) -> bool:
+        """Wait until a control of the reward `kind` passes. Return False at once if none can be tried."""
+        reward = self._rewards[kind]
+        if not (self.waits and reward.controls):
+            return False
+        await self._hold(reward, None, anyio.current_time(), in_doubt=True)
+        return True
+
     async def given_up(self) -> str:
         await self._given_up.wait()
         return self.fatal
@@ -98,7 +115,7 @@ class OutageWatch:
             began, recovered = anyio.current_time(), reward.recovered
             verdicts = await attempt(control=False)
             silence = reward.controls.new_silence(verdicts) if failures + 1 < tries else None
-            failure = (failure_in(verdicts) or silence) if self._outage_s else None
+            failure = (failure_in(verdicts) or silence) if self.waits else None
             self.clock.read_pool(counts=not (failure or any(one.was_down(began) for one in self._rewards.values())))
             if not failure:
                 if asks_reward:
@@ -123,13 +140,13 @@ class OutageWatch:
                     return verdicts
             repeated = True
 
-    async def _hold(self, reward: _Reward, failed: Attempt | None, began: float) -> None:
-        """Wait until the reward works. Failures share a probe that has started after them."""
+    async def _hold(self, reward: _Reward, failed: Attempt | None, began: float, *, in_doubt: bool = False) -> None:
+        """Wait until the reward works. Failures and doubts share a probe that has started after them."""
         held_at = anyio.current_time()
         reward.held.append(failed)
         try:
             async with reward.probing:
-                if reward.down_since < math.inf or (failed and reward.probed_at <= held_at):
+                if reward.down_since < math.inf or ((failed or in_doubt) and reward.probed_at <= held_at):
                     await self._probe_until_up(reward)
         finally:
             reward.held.remove(failed)

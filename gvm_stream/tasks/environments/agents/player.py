@@ -22,6 +22,8 @@ from gvm_stream.verify.verdict import VerdictUnscorable
 CURRENT: ContextVar[m.Begin] = ContextVar("begin")
 """The rollout that the current task plays."""
 RESULT_KEYS = ("response", "messages", "columns")
+BAD_RESULT = "the return value"
+"""The `origin` of a result that cannot be read, which counts like an exception."""
 
 
 class AgentPlayer:
@@ -60,7 +62,7 @@ def read_returned(value: Any) -> m.EpisodeEnded:  # noqa: ANN401
     if value.keys() & {"reward", "score"}:
         verdict = read_result({key: one for key, one in value.items() if key not in RESULT_KEYS}, "it returned")
     if isinstance(verdict, VerdictUnscorable):
-        return m.EpisodeEnded(rollout=0, problem=verdict.reason)
+        return m.EpisodeEnded(rollout=0, problem=verdict.reason, origin=BAD_RESULT)
     if response is None and chat:
         last = next((one.get("content") for one in reversed(chat) if one["role"] == "assistant"), None)
         response = last if isinstance(last, str) else None
@@ -74,4 +76,4 @@ def read_returned(value: Any) -> m.EpisodeEnded:  # noqa: ANN401
 
 
 def _refused(what: str) -> m.EpisodeEnded:
-    return m.EpisodeEnded(rollout=0, problem=f"it returned {what}")
+    return m.EpisodeEnded(rollout=0, problem=f"it returned {what}", origin=BAD_RESULT)
