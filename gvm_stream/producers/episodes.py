@@ -155,7 +155,7 @@ class Episodes(Relay):
                 if not (verdicts and played[-1].sampled.size):
                     break
                 if isinstance(verdict := verdicts[0], VerdictScored):
-                    self._errors.examples[KIND].add(case, verdict)
+                    self._errors.examples[KIND].add(request.judged.prompt, case, verdict)
                     break
                 evaluation = request.kind is SampleKind.EVALUATION
                 verdict = await self._errors.decide(KIND, case, verdict, self._trial, evaluation=evaluation)

@@ -120,7 +120,7 @@ class ToolEpisodes(Episodes):
         await self._tool_outages.score(attempt, kind=kind, prompt=request.judged.prompt, tries=1)
         verdict = _verdict(name, ends[-1])
         if verdict == WORKED:
-            self._errors.examples[kind].add(arguments, WORKED)
+            self._errors.examples[kind].add(request.judged.prompt, arguments, WORKED)
         elif isinstance(ends[-1], EpisodeOver) and verdict is not NO_EVIDENCE:
             evaluation = request.kind is SampleKind.EVALUATION
             verdict = await self._errors.decide(kind, arguments, verdict, trial, evaluation=evaluation)

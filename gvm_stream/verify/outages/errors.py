@@ -6,7 +6,7 @@ cause is found by experiment, with examples: responses that have been scored bef
 
 1. The response is tried again. If it is scored now, the error was chance.
 2. Its row is tried with the responses of examples. These are wrong there, and code may raise on every wrong answer, so
-   the response is also tried on an example's row. If neither shows the response to be the cause, the row is.
+   the response is also tried on the examples' rows. If neither shows the response to be the cause, the row is.
 3. Examples are tried as they were. If they fail, too, there is an outage, after which the experiment begins anew.
 
 Some errors that follow a response do not prove it wrong: a reward that times out, returns None or gets a server's
@@ -15,12 +15,13 @@ error. Nothing is learnt from such a response, but an evaluation counts it as no
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import Generic, TypeVar
 
 import anyio
+from cachetools import FIFOCache
 
 from gvm_stream.common.error_kinds import kind_of
 from gvm_stream.verify.outages.controls import KEPT
@@ -50,10 +51,10 @@ def may_be_failure(verdict: Verdict, *, evaluation: bool) -> bool:
 
 
 class Examples(Generic[Case]):
-    """The newest cases that one kind of work has scored."""
+    """The newest cases that one kind of work has scored, each of another row."""
 
     def __init__(self) -> None:
-        self._successes, self._failures = deque[Case](maxlen=KEPT), deque[Case](maxlen=KEPT)
+        self._successes, self._failures = FIFOCache[str, Case](KEPT), FIFOCache[str, Case](KEPT)
         self.lowest: float | None = None
         """Lowest reward of a failure."""
         self.waits = 0
@@ -62,19 +63,23 @@ class Examples(Generic[Case]):
     def __bool__(self) -> bool:
         return bool(self._successes or self._failures)
 
-    def add(self, case: Case, verdict: VerdictScored) -> None:
-        (self._successes if verdict.accepted else self._failures).appendleft(case)
+    def add(self, row: str, case: Case, verdict: VerdictScored) -> None:
+        (self._successes if verdict.accepted else self._failures)[row] = case
         if not verdict.accepted and (self.lowest is None or verdict.reward < self.lowest):
             self.lowest = verdict.reward
 
     @property
     def best(self) -> list[Case]:
         """The successes if there are any, because a malformed response may be rejected before its row is read."""
-        return [*(self._successes or self._failures)]
+        return [*(self._successes or self._failures).values()]
+
+    @property
+    def all(self) -> list[Case]:
+        return [*self._successes.values(), *self._failures.values()]
 
     def one_of_each(self, turn: int) -> list[Case]:
         """Return a success and a failure, since only one of them may need the service that is down. They take turns."""
-        return [kept[turn % len(kept)] for kept in (self._successes, self._failures) if kept]
+        return [[*kept.values()][-1 - turn % len(kept)] for kept in (self._successes, self._failures) if kept]
 
 
 class ErrorTracer(Generic[Case]):
@@ -127,10 +132,8 @@ class ErrorTracer(Generic[Case]):
             again = await trial(case, case)
             if isinstance(again, VerdictScored):
                 return again
-            controls = examples.one_of_each(turn)
-            same = may_be_failure(again, evaluation=evaluation)
-            follows = same and (repeated > 0 or await _follows_response(case, again, examples.best, controls[0], trial))
-            if not all([isinstance(await trial(one, one), VerdictScored) for one in controls]):
+            follows = may_be_failure(again, evaluation=evaluation) and await _follows(case, again, examples, trial)
+            if not all([await _works(one, trial) for one in examples.one_of_each(turn)]):
                 if not await self._outages.wait_until_up(kind):
                     return error
                 repeated = 0
@@ -143,15 +146,21 @@ class ErrorTracer(Generic[Case]):
         )  # no outage, but examples do not repeat their verdicts
 
 
-async def _follows_response(
-    case: Case, error: VerdictUnscorable, others: Sequence[Case], control: Case, trial: Trial[Case]
-) -> bool:
-    """Return whether the row works with another response, or the response causes its error on the row of `control`."""
-    for other in others:
+async def _follows(case: Case, error: VerdictUnscorable, examples: Examples[Case], trial: Trial[Case]) -> bool:
+    """Return whether the row works with another response, or the response causes its error on a row that works."""
+    for other in examples.best:
         if isinstance(await trial(case, other), VerdictScored):
             return True
-    elsewhere = await trial(control, case)
-    return isinstance(elsewhere, VerdictUnscorable) and kind_of(elsewhere.reason) == kind_of(error.reason)
+    for other in examples.all:  # on one of them, the response may happen to be right
+        elsewhere = await trial(other, case)
+        same = isinstance(elsewhere, VerdictUnscorable) and kind_of(elsewhere.reason) == kind_of(error.reason)
+        if await _works(other, trial) and same:
+            return True
+    return False
+
+
+async def _works(example: Case, trial: Trial[Case]) -> bool:
+    return isinstance(await trial(example, example), VerdictScored)
 
 
 def _failure(error: VerdictUnscorable, examples: Examples[Case]) -> VerdictScored:

@@ -40,7 +40,7 @@ class RewardErrors:
             if isinstance(verdict, VerdictScored) and self.is_complete(item)
         ]
         for item, verdict in scored:
-            self.examples.add((item, *(other for other, _ in scored if other is not item)), verdict)
+            self.examples.add(item.prompt, (item, *(other for other, _ in scored if other is not item)), verdict)
 
     async def find_examples(self, items: Sequence[VerifyItem], verdicts: Sequence[Verdict]) -> None:
         """Score the responses of a failed group singly. If every group has one that raises, only this shows that the

@@ -94,7 +94,8 @@ async def test_an_error_in_every_group_is_no_outage_but_one_for_every_response_i
 async def test_a_reward_that_raises_on_every_wrong_answer_gives_failures(tmp_path):
     (tmp_path / "own.py").write_text("def reward(response, answer):\n    assert response == answer\n    return 1\n")
     async with VerifierPool(VerifierSection(kind="python", function=f"{tmp_path}/own.py:reward", workers=1)) as pool:
-        await score(pool, [VerifyItem(answer="7", response="7")])
+        for answer in "97":  # on the first row, the response is right
+            await score(pool, [VerifyItem(answer=answer, response=answer, prompt=answer)])
         (verdict,) = await score(pool, [VerifyItem(answer="8", response="9")])
     assert (verdict.accepted, verdict.reward) == (False, 0)
 

@@ -33,7 +33,7 @@ class Reward:
             await trio.sleep(delay)
             (verdict,) = await self.watch.score(attempt, kind="", prompt=case[0])
         if isinstance(verdict, VerdictScored):
-            self.tracer.examples[""].add(case, verdict)
+            self.tracer.examples[""].add(case[0], case, verdict)
         self.verdicts.append((case, await self.tracer.decide("", case, verdict, self.trial, evaluation=False)))
 
 
