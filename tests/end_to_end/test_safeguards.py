@@ -73,5 +73,7 @@ def test_an_outage_costs_no_response_a_fault_only_its_own_and_truncation_earns_n
         found = json.loads(evaluate(tool_config(model, keys | keys_of(way, model, api.url)), None, as_json=True))
     told = way == "tool"  # the model gets the error of a bad request, and then a reward of -2
     assert (tmp_path / "calls").stat().st_size > 8
-    assert (found["samples"], found["truncated"]) == (6 + told, 1)
-    assert -7 - 2 * told <= round(found["reward"] * found["samples"], 6) <= -6 - 2 * told
+    caused = way in ("tool", "judge")  # these get the response, which is then the cause; the others get the prompt
+    samples, stand_ins = 6 + 2 * caused, 1 + 2 * caused - told
+    assert (found["samples"], found["truncated"]) == (samples, 1)
+    assert -samples - told - stand_ins <= round(found["reward"] * samples, 6) <= -samples - told

@@ -139,7 +139,7 @@ class ErrorTracer(Generic[Case]):
                 repeated = 0
             elif not follows:
                 return again
-            elif (repeated := repeated + 1) == (1 if again.cause in ("timeout", "crashed") else REPEATS):
+            elif (repeated := repeated + 1) == (1 if _takes_long(again) else REPEATS):
                 return _failure(again, examples)
         return (
             _failure(error, examples) if evaluation else error
@@ -148,7 +148,7 @@ class ErrorTracer(Generic[Case]):
 
 async def _follows(case: Case, error: VerdictUnscorable, examples: Examples[Case], trial: Trial[Case]) -> bool:
     """Return whether the row works with another response, or the response causes its error on a row that works."""
-    for other in examples.best:
+    for other in examples.best[: 1 if _takes_long(error) else None]:
         if isinstance(await trial(case, other), VerdictScored):
             return True
     for other in examples.all:  # on one of them, the response may happen to be right
@@ -157,6 +157,10 @@ async def _follows(case: Case, error: VerdictUnscorable, examples: Examples[Case
         if await _works(other, trial) and same:
             return True
     return False
+
+
+def _takes_long(error: VerdictUnscorable) -> bool:
+    return error.cause in ("timeout", "crashed")
 
 
 async def _works(example: Case, trial: Trial[Case]) -> bool:
