@@ -137,6 +137,8 @@ class ToolEpisodes(Episodes):
                 return event
             case m.EpisodeEnded():
                 return self._failure(error_of(event.problem, event, timed_out=episode.waited >= self._timeout_s), event)
+            case ProcessEnded(by_another=True):
+                return await self._call_once(episode, name, arguments)
             case ProcessEnded():
                 return self._crash(f"the process of tool {name} has ended")
         return EpisodeOver("abort")
