@@ -45,7 +45,8 @@ class EnvironmentSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unkno
     their agent or tools, or `producer.slots` that wait for an environment."""
     timeout_s: Annotated[float, Meta(gt=0)] = 120.0
     """Longest time in seconds that an agent or environment may take between two turns, or to judge, and that a tool
-    call may take. A rollout that waits longer has no verdict."""
+    call may take. A rollout that waits
+    longer is a failure if its replies are the cause."""
     second_cost: Annotated[float, Meta(ge=0)] = 0.0
     """What a second costs that a rollout waits for its environment, in tokens. The allocator plans with it."""
     turn_cost: Annotated[float, Meta(ge=0)] = 0.0

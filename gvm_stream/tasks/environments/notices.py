@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 import logging
 import os
-import re
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -18,12 +17,6 @@ log = logging.getLogger(__name__)
 
 FILE_VARIABLE = "GVM_STREAM_NOTICES"
 MAX_NOTICES = 50
-VALUES = re.compile(r"\d+|(?<!\w)['\"].*", re.DOTALL)
-"""Parts that vary between repetitions of a problem: numbers, and everything from the first quoted text on."""
-
-
-def kind_of(problem: str) -> str:
-    return VALUES.sub("", problem)[:100]
 
 
 class Notices:
