@@ -32,6 +32,7 @@ from gvm_stream.estimators.base import ExtraAnswers as ExtraAnswers
 from gvm_stream.estimators.base import Group as Group
 from gvm_stream.estimators.base import Measured as Measured
 from gvm_stream.estimators.base import in_unit_range, same, scales_of
+from gvm_stream.estimators.migrate import former_scale
 
 MIN_GRAD_SQ_NORM = 1e-200
 """Lower bound on squared gradient norms. That of a response with probability 1 is 0, up to rounding."""
@@ -220,10 +221,8 @@ class PosteriorBaseline(Advantage, frozen=True, kw_only=True):
     def of_batch(self, groups: Sequence[Group]) -> list[Floats]:
         if self.graded or all(group.scale for group in groups):
             return [*map(self._of_scaled, groups, scales_of(groups))]
-        # A batch that an earlier release has stored is trained on again as it was then.
-        rewards, won = np.concatenate([g.rewards for g in groups]), np.concatenate([g.accepted for g in groups])
-        gap = max(rewards[won].min() - rewards[~won].max(), 0) if 0 < won.mean() < 1 else 0
-        return [self._of_scaled(group, RewardScale(gap)) for group in groups]
+        scale = former_scale(groups)
+        return [self._of_scaled(group, scale) for group in groups]
 
     def _of_scaled(self, group: Group, scale: RewardScale) -> Floats:
         s, n, (a, b) = group.accepted.astype(float), len(group.rewards), group.prior

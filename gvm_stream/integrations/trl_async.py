@@ -25,11 +25,11 @@ from gvm_stream.integrations.versions import TRL, check
 check("trl", "1.20", TRL[1], "AsyncGRPOTrainer")
 
 import trl  # noqa: E402
-from datasets import Dataset  # noqa: E402
 from trl.trainer.async_grpo_trainer import AsyncRolloutLoop, Rollout, RolloutGroup  # noqa: E402
 from trl.trainer.utils import get_callable_name  # noqa: E402
 
-from gvm_stream.integrations.row_ids import numbered, row_id, row_ids  # noqa: E402
+from gvm_stream.integrations.migrate import migrate_async_state  # noqa: E402
+from gvm_stream.integrations.row_ids import row_id  # noqa: E402
 from gvm_stream.integrations.trl_settings import OF_BATCH, async_settings  # noqa: E402
 
 
@@ -57,9 +57,7 @@ class Loop(AsyncRolloutLoop):
         self._success.check(self.reward_func_names)
         self._parts: dict[str, Any] = {}
         if state:
-            if "by_content" not in state and isinstance(self.dataset, Dataset):  # up to 0a835b18, ids were positions
-                known = {str(position): name for position, name in enumerate(numbered(row_ids(self.dataset)))}
-                state["ids"] = [known.get(name, name) for name in state["ids"]]
+            migrate_async_state(state, self.dataset)
             self._allocator.load_state_dict(state)
         if address:
             server = socket.create_server(address, family=socket.AF_UNIX)

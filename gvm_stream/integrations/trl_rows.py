@@ -23,8 +23,8 @@ from trl.trainer.utils import RepeatSampler, identity
 
 from gvm_stream.allocator import FixedGroups, Settings
 from gvm_stream.allocator.selection.draw import MIN_CANDIDATES
-from gvm_stream.integrations.checkpoints import STATE
 from gvm_stream.integrations.features import prompt_features
+from gvm_stream.integrations.migrate import migrate_state
 from gvm_stream.integrations.row_ids import numbered, row_id, row_ids, shared
 
 STORED = Dataset, list, tuple
@@ -109,20 +109,8 @@ class Rows:
         return self._dataset[self._index_of[name]]
 
     def _load(self, state: dict[str, Any]) -> None:
+        migrate_state(state, self._index_of)
         ids = state["roster"]["ids"]
-        if "window" not in state:  # up to 0a835b18, the id of a row was its position, and lengths stood for norms
-            if len(ids) != len(self._index_of):
-                raise ValueError(
-                    f"train_dataset has {len(self._index_of)} rows, expected the {len(ids)} of the checkpoint: delete "
-                    f"its file {STATE} to let the allocator start over"
-                )
-            warnings.warn(
-                "the checkpoint knows the rows of train_dataset by their positions only: if their order has changed, "
-                f"delete its file {STATE}",
-                stacklevel=1,
-            )
-            ids[:] = self._index_of
-            state["planner"].get("shares", {}).update(norm_unit=0.0, variance_unit=0.0, miss_unit=0.0)
         if ids != self.groups.allocator.prompts.ids:
             self.groups = FixedGroups(self._settings, self.groups.n, ids, seed=self._args.seed)
         self.groups.load_state_dict(state)
