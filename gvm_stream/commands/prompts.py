@@ -5,7 +5,7 @@ With `--json`, a line has `id`, `prompt`, `answer` and `state`; `pass_rate`, and
 that this estimate is worth; the counts `visits` (groups), `successes` and `failures`; the expected `tokens` and
 `energy` (squared gradient norm) of a rollout; and the first 80 characters of the most frequent `rejected_answer`, with
 `rejected_count` as a lower bound. `stop_reason` says why its newest group has stopped. `check` is `set_aside`,
-`wrong_gold`, `hard` or null, and `why` has the evidence.
+`wrong_gold` if the model repeats another answer, `hard` or null, and `why` has the evidence.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ SHOWN = 20
 STATES = ("active", "solved", "hopeless", "quarantined")
 HEADER = ("id", "state", "estimate", "accepted", "tokens", "gold", "most rejected", "prompt", "last group", "check")
 ORDER = (
-    "Rows to check come first: those that were set aside, those whose gold answer is likely wrong, and those that\n"
-    "are merely hard. The others follow by their estimate, and those that were not sampled come last."
+    "Rows to check come first: those that were set aside, those in which the model repeats another answer, and\n"
+    "those that are merely hard. The others follow by their estimate, and those that were not sampled come last."
 )
 LEGEND = (
     "estimate: posterior mean of the pass rate. Its prior comes from the other prompts, so after a few rollouts it\n"

@@ -11,7 +11,7 @@ from gvm_stream.allocator.arrays import Ints
 from gvm_stream.allocator.monitoring.sampling import BatchSampling
 from gvm_stream.allocator.planner import GroupPlanner
 from gvm_stream.allocator.prompts import Prompts
-from gvm_stream.allocator.selection.states import STATES
+from gvm_stream.allocator.selection.states import ACTIVE, STATES
 
 MAX_COUNTED = 8192
 """Maximum number of prompts that are counted. Of a larger pool, a fixed sample of this size is used."""
@@ -35,9 +35,14 @@ class Census(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Tokens of the newest committed batch, by the state of their prompts after it."""
 
 
+def shown_states(planner: GroupPlanner, prompts: Ints, version: int) -> Ints:
+    """Return the index into `STATES` of each prompt. A prior alone does not make one solved or hopeless."""
+    return np.where(planner.estimates.groups(prompts) > 0, planner.states(prompts, version), ACTIVE)
+
+
 def count_states(planner: GroupPlanner, prompts: Prompts, version: int) -> dict[str, int]:
     size = prompts.pool_size
-    states = planner.states(prompts.in_pool(counted(size)), version)
+    states = shown_states(planner, prompts.in_pool(counted(size)), version)
     ends = np.rint(np.bincount(states, minlength=len(STATES)).cumsum() * size / max(len(states), 1))
     return dict(zip(STATES, np.diff(ends, prepend=0).astype(int).tolist(), strict=True))
 

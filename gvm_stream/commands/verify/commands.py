@@ -145,6 +145,7 @@ def _check(options: argparse.Namespace, overrides: list[str]) -> int:
     config = _config(*_data_config(options, overrides))
     from gvm_stream.commands.verify.dataset import check_rows
     from gvm_stream.tasks.data.prompt_store import describe_answered, describe_unused_images
+    from gvm_stream.verify.reward.guess_notice import guess_notice
 
     escape_foreign_characters()
     encoder = _encoder(config)
@@ -157,6 +158,8 @@ def _check(options: argparse.Namespace, overrides: list[str]) -> int:
     if encoder and checked.first:
         sys.stdout.write(f"the first prompt has {encoder.show(checked.first)}\n")
         sys.stdout.write(f"its gold answer is {checked.first.answer[:200]!r}\n")
+    if notice := guess_notice(config.verifier):
+        sys.stdout.write(f"note: {plain(notice)}\n")
     kinds = Counter(bad.problem for bad in refused)
     counts = "".join(f", {number} {problem}" for problem, number in sorted(kinds.items()))
     sys.stdout.write(f"{rows} rows, {rows - len(refused)} usable{counts}\n")

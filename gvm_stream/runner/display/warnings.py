@@ -1,4 +1,4 @@
-"""What has gone wrong in a run, whatever its score. The summary and the report both list these warnings."""
+"""What has gone wrong in a run, whatever its score. `causes.py` lists these warnings after the causes."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ MIN_ESS = 0.5
 because they are off-policy."""
 
 
-def run_warnings(report: RunReport, verdict: RunVerdict) -> Iterator[tuple[str, str]]:
-    """Yield labels and texts, the gravest first, without those that the verdict or the run's `reason` quotes."""
-    if (problem := report.get("diagnosis")) and problem not in report["reason"]:
-        yield "likely wrong", problem
-    if (warning := rate_warning(report)) and warning not in verdict.advice:
-        yield "warning", warning
-    entropy = entropy_trend(row["stats"].get("entropy") for row in report["history"]["steps"])
-    if entropy and entropy.collapsed and not verdict.has_fallen:
-        yield "entropy collapsed", f"from {entropy.first:.2g} to {entropy.last:.2g} nats per token. {MEANING} {ADVICE}"
+def error_warnings(report: RunReport) -> Iterator[tuple[str, str]]:
+    """Yield labels and texts about the responses that could not be judged as usual."""
     if missing := without_verdict(report.get("without_verdict", {})):
         yield "no verdict", missing
     if errors := without_verdict(report.get("reward_errors", {})):
         yield "reward errors", f"counted as failures: {errors}"
+
+
+def other_warnings(report: RunReport, verdict: RunVerdict) -> Iterator[tuple[str, str]]:
+    """Yield labels and texts about training and the account, the gravest first."""
+    entropy = entropy_trend(row["stats"].get("entropy") for row in report["history"]["steps"])
+    if entropy and entropy.collapsed and not verdict.has_fallen:
+        yield "entropy collapsed", f"from {entropy.first:.2g} to {entropy.last:.2g} nats per token. {MEANING} {ADVICE}"
     sizes = [row["stats"]["effective_sample_size"] for row in report["history"]["steps"] if row["trained"]]
     lowest = min((size for size in sizes if size is not None), default=1.0)
     if lowest < MIN_ESS:

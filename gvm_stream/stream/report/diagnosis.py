@@ -37,6 +37,10 @@ ALL_ACCEPTED = (
     "every response is accepted: change verifier.kind if `gvm-stream rollouts` shows wrong answers, or else take "
     "harder prompts (data.train)"
 )
+CONSTANT_REWARD = (
+    "every response gets the same reward, so none can be preferred: see with `gvm-stream rollouts` whether they "
+    "deserve it, and check what the reward reads from a response"
+)
 COPIES = (
     "responses to one prompt are exact copies of each other, so several engines draw the same random numbers: give "
     "every producer a --name of its own, and every vLLM server on a CPU a --seed"
@@ -74,6 +78,8 @@ def diagnosis(batches: Sequence[StepStats], overlong: str = "wrong", *, guessed:
         return "truncated"
     if not all(stats.reward_mean in (0, 1) or stats.zero_signal_groups == stats.groups for stats in last):
         return None
+    if guessed and _is_constant([stats.reward_mean for stats in batches]):
+        return "constant_reward"
     solved, groups = _solved(batches)
     if not solved:
         return "none_accepted"
@@ -97,6 +103,7 @@ def in_words(kind: DiagnosisKind | None, max_tokens: int, overlong: str = "wrong
             f"answers{lost_rewards(overlong)}; a model that thinks first needs thousands of tokens, or "
             "data.chat_template_kwargs.enable_thinking = false"
         ),
+        "constant_reward": CONSTANT_REWARD,
         "none_accepted": NONE_ACCEPTED,
         "all_accepted": ALL_ACCEPTED,
     }
@@ -174,7 +181,7 @@ def has_collapsed(before: float, trials_before: int, after: float, trials_after:
 
 
 def evaluation_diagnosis(
-    rewards: Sequence[float], accuracy: float, truncated: int, overlong: str = "wrong"
+    rewards: Sequence[float], accuracy: float, truncated: int, overlong: str = "wrong", *, guessed: bool = False
 ) -> DiagnosisKind | None:
     """Return what is likely wrong with the set-up, from the responses of the evaluation before training."""
     if len(rewards) < MIN_RESPONSES:
@@ -183,6 +190,8 @@ def evaluation_diagnosis(
         return "truncated"
     if RewardScale().differ(rewards):  # there is something to learn from
         return None
+    if guessed and _is_constant(rewards):
+        return "constant_reward"
     if accuracy == 0:
         return "none_accepted"
     return "all_accepted" if accuracy == 1 else None
@@ -192,6 +201,11 @@ def lost_rewards(overlong: str) -> str:
     """Return the end of a sentence about truncated responses that says how they keep their rewards, if they do not."""
     advice = '; they get the lowest reward, unless verifier.overlong.mode = "score" has them judged like the others'
     return "" if overlong == "score" else advice
+
+
+def _is_constant(rewards: Sequence[float]) -> bool:
+    """Rewards of 0 and of 1 mean wrong and right, which says more."""
+    return rewards[0] not in (0, 1) and not RewardScale().differ(rewards)
 
 
 def _solved(batches: Sequence[StepStats]) -> tuple[int, int]:

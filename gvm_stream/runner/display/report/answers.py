@@ -8,10 +8,10 @@ from collections import Counter
 from gvm_stream.broker.history.suspects import CAUSES, REPORTED
 from gvm_stream.broker.history.verdict import RunFinding, RunVerdict, verdict_of
 from gvm_stream.runner.display import allocation
+from gvm_stream.runner.display.causes import causes
 from gvm_stream.runner.display.report.conclusions import Conclusion, Tone, allocation_helps, bottleneck
 from gvm_stream.runner.display.report.variance import variance_verdicts
 from gvm_stream.runner.display.terminal import counted
-from gvm_stream.runner.display.warnings import run_warnings
 from gvm_stream.stream.report.schema import RowToCheck, RunReport, rows_by_reason
 
 TONES: dict[RunFinding, Tone] = {RunFinding.IMPROVED: "good", RunFinding.WORSE: "bad"}
@@ -57,15 +57,18 @@ def rows_to_check(report: RunReport) -> Conclusion:
         return Conclusion(question, "Not recorded", "unclear", "The report is of an earlier version.", advice)
     suspect = [row for row in rows if row["cause"] != "hard"]
     if not suspect:
-        text = "No row was set aside, and no gold answer looks wrong."
+        text = "No row was set aside, and in none does the model keep giving another answer."
         if rows:
             text += " Those that were never solved are under Rows, below."
         return Conclusion(question, "No row stands out", "unclear" if unused else "good", text, advice)
-    causes, reasons = Counter(row["cause"] for row in suspect), []
-    if causes["set_aside"]:
-        reasons.append(f"{causes['set_aside']} had to be set aside.")
-    if causes["wrong_gold"]:
-        reasons.append(f"In {causes['wrong_gold']}, the model insists on another answer: it or the gold is wrong.")
+    kinds, reasons = Counter(row["cause"] for row in suspect), []
+    if kinds["set_aside"]:
+        reasons.append(f"{kinds['set_aside']} had to be set aside.")
+    if kinds["wrong_gold"]:
+        reasons.append(
+            f"In {kinds['wrong_gold']}, the model keeps giving one answer that is not the gold answer. Models repeat "
+            "their own mistakes too, so solve a row yourself before you change it."
+        )
     return Conclusion(
         question,
         f"{REPORTED} rows or more" if len(suspect) == REPORTED else counted(len(suspect), "row"),
@@ -89,7 +92,8 @@ def _row_in_words(row: RowToCheck) -> str:
 def next_change(report: RunReport, verdict: RunVerdict) -> Conclusion:
     """Faults come first. Advice on allocation and speed would only distract from them."""
     question = "What should change next?"
-    warnings = [_sentence(f"{label}: {text}") for label, text in run_warnings(report, verdict)]
+    found = causes(report, verdict)
+    warnings = [_sentence(f"{cause.label}: {cause.text}") for cause in found]
     advice = [verdict.advice] if verdict.advice else []
     if report["outcome"] == "failed":
         resume = "If the run has kept its state, `gvm-stream run --resume` then continues it."
@@ -97,13 +101,14 @@ def next_change(report: RunReport, verdict: RunVerdict) -> Conclusion:
         return Conclusion(question, "Mend what stopped the run", "bad", "", resume, points)
     if verdict.finding is RunFinding.WORSE:
         return Conclusion(question, "Mend the cause of the fall", "bad", verdict.advice, points=warnings)
-    if warnings:
-        return Conclusion(
-            question, f"Look into {counted(len(warnings), 'warning')}", "bad", "", points=warnings + advice
-        )
+    if faults := [cause for cause in found if cause.is_fault]:
+        answer = faults[0].remedy or f"Look into {counted(len(faults), 'warning')}"
+        return Conclusion(question, answer, "bad", "", points=warnings + advice)
     if report["outcome"] == "interrupted":
         text = "No fault was found so far. `gvm-stream run --resume` continues the run."
         return Conclusion(question, "Finish the run", "unclear", text, points=advice)
+    if found:
+        return Conclusion(question, found[0].remedy, "unclear", warnings[0])
     tuning = [one.advice for one in (allocation_helps(report), *variance_verdicts(report)) if one.tone == "bad"]
     points = [*advice, *tuning, bottleneck(report).advice]
     if verdict.finding is RunFinding.IMPROVED:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from typing import Literal
 
-from gvm_stream.allocator.selection.states import STATES
 from gvm_stream.allocator.stop_reasons import STOPS
 from gvm_stream.runner.display import allocation
 from gvm_stream.runner.display.report.charts import (
@@ -23,10 +22,13 @@ from gvm_stream.runner.display.terminal import share, with_margin
 from gvm_stream.stream.report.heldout_scores import Z95, measure_of
 from gvm_stream.stream.report.schema import RunReport
 
+STATES_BY_COLOUR = ("active", "hopeless", "solved")
+"""The first three curves of a chart are blue, orange and green."""
+
 
 def main_allocation_charts(report: RunReport) -> list[Chart]:
     """Return the two charts that show what the allocator has done."""
-    note = "Training prompts by their estimated pass rate. gvm-stream prompts lists them."
+    note = "Training prompts by their estimated pass rate; those not yet sampled are active. gvm-stream prompts lists them."
     return [_difficulty(report), _by_state(report, "Prompts", "prompts", note)]
 
 
@@ -64,7 +66,7 @@ def census_charts(report: RunReport) -> list[Chart]:
 
 def _by_state(report: RunReport, title: str, key: Literal["prompts", "skipped_tokens"], note: str) -> Chart:
     batches = allocation.census_by_batch(report)
-    series = [Series(state, [row[key][state] for row in batches.values()]) for state in STATES]
+    series = [Series(state, [row[key][state] for row in batches.values()]) for state in STATES_BY_COLOUR]
     return batch_chart(title, batches, series, note)
 
 

@@ -132,9 +132,10 @@ def bottleneck(report: RunReport) -> Conclusion:
             "Generation sets the pace: more or faster producers (run.producers, producer.slots) shorten the run.",
         )  # fmt: skip
     if waited < TRAINER_BOUND or pace.get("training", 0) > PACE_BOUND:
+        spare = " Fewer producers may do." if report["config"]["run"].get("producers", 1) > 1 else ""
         return Conclusion(
             question, "The trainer", "unclear",
             f"{text} Saving rollouts would therefore not shorten the run.",
-            "Training sets the pace: give the learner more devices or larger micro-batches. Fewer producers would do.",
+            f"Training sets the pace: give the learner more devices or larger micro-batches.{spare}",
         )  # fmt: skip
     return Conclusion(question, "Nothing alone", "good", f"{text} Generation and training are about in balance.")

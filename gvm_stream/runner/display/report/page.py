@@ -39,13 +39,11 @@ from gvm_stream.stream.report.heldout_scores import measure_of
 from gvm_stream.stream.report.schema import RunReport
 
 ENDS = {
-    "expired": "attempts whose process died or got stuck",
     "failed": "attempts that failed in an engine",
-    "cancelled": "attempts cancelled",
     "unscorable": "responses without a verdict",
     "duplicates": "outcomes reported twice",
 }
-"""Labels of the ways in which an attempt can end other than with a scored rollout."""
+"""Labels of the ways in which an attempt can go wrong."""
 MAX_THUMBNAILS = 4
 SHOWN_STOPS = 12
 
@@ -82,6 +80,7 @@ def render(report: RunReport, name: str, run: Path | None = None) -> str:
             speed_figures=list(_speed(report)),
             speed_charts=curves.speed_curves(report),
             faults=_faults(report),
+            stops_and_end=list(_stops_and_end(report)),
             settings=_settings(report["config"]),
             environment=_flat(report["environment"]),
         )
@@ -193,16 +192,35 @@ def _rows_to_check(report: RunReport) -> list[tuple[str, ...]]:
 
 def _faults(report: RunReport) -> list[tuple[str, str]]:
     """Return everything that went wrong during the run, whether it mattered or not."""
-    attempts = report["attempts"]
+    attempts, faults = report["attempts"], dict(report.get("faults", {}))
+    faults["allocator_restarts"] = max(0, faults.get("allocator_restarts", 0) - report.get("resumes", 0))
     rows = [
+        ("attempts whose process died or got stuck", 0 if _was_stopped(report) else attempts.get("expired", 0)),
         *((label, attempts.get(end, 0)) for end, label in ENDS.items()),
-        *((kind.replace("_", " "), n) for kind, n in report.get("faults", {}).items()),
+        *((kind.replace("_", " "), n) for kind, n in faults.items()),
         ("batches skipped", sum(not row["trained"] for row in report["history"]["steps"])),
         ("tokens of engines that nobody reported", report["engine_tokens_unaccounted"]),
         ("prompts quarantined", len(report["quarantined_prompts"])),
         ("prompts with flaky verdicts", len(report["flaky_prompts"])),
     ]
     return [(label, f"{n:,}") for label, n in rows if n]
+
+
+def _was_stopped(report: RunReport) -> bool:
+    """A stop makes the running attempts expire too."""
+    return bool(report.get("resumes")) or report["outcome"] == "interrupted"
+
+
+def _stops_and_end(report: RunReport) -> Iterator[tuple[str, str]]:
+    """Yield the events of a run that are no faults."""
+    attempts = report["attempts"]
+    counts = {
+        "resumed after a stop": report.get("resumes", 0),
+        "attempts given up, as at a stop": attempts.get("expired", 0) if _was_stopped(report) else 0,
+        "attempts no longer needed": attempts.get("cancelled", 0),
+    }
+    yield from ((label, f"{number:,}") for label, number in counts.items() if number)
+    yield "end of the run", report["reason"]
 
 
 class Setting(msgspec.Struct, frozen=True):
