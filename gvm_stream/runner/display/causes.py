@@ -26,7 +26,7 @@ MUCH_TRUNCATED = 1 / 3
 RARE = 0.05
 """Share of successes, or of failures, up to which they count as rare."""
 FEW_SOLVED_GROUPS = 0.25
-DEAD_MEAN, DEAD_SHARE = 0.02, 0.1
+DEAD_MEAN, DEAD_SHARE = 0.05, 0.2
 """Mean of a reward's part below which it is hardly earned, and its share of the largest mean of another part."""
 PENALTY = re.compile(r"penal|punish|overlong|repetition", re.IGNORECASE)
 """Names of the parts that are meant to be 0."""
