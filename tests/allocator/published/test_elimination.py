@@ -23,6 +23,7 @@ from gvm_stream.allocator import (
 )
 from gvm_stream.allocator.coefficients import FIXED
 from gvm_stream.allocator.selection.inclusion import capped_shares, systematic_sample
+from gvm_stream.allocator.selection.states import HOPELESS
 from gvm_stream.estimators.advantages import Allocated
 from tests.support.effort import effort, few
 
@@ -106,7 +107,8 @@ def test_a_hopeless_prompt_comes_back_when_the_model_has_learned_it() -> None:
 def test_before_its_own_groups_only_a_very_low_prior_eliminates_a_prompt(min_visits: int, hopeless: int) -> None:
     allocator = allocator_with(options={"min_visits": min_visits})
     allocator.describe(IDS, Features(pass_rate=[0.0, 0.05, 0.5] * 100))
-    assert allocator.census().prompts["hopeless"] == hopeless
+    assert np.sum(allocator.planner.states(np.arange(len(IDS)), 0) == HOPELESS) == hopeless
+    assert allocator.census().prompts["hopeless"] == 0, "it is not shown as hopeless before it has been sampled"
 
 
 def test_known_pass_rates_decide_the_first_batch() -> None:

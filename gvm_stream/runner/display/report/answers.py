@@ -57,7 +57,7 @@ def rows_to_check(report: RunReport) -> Conclusion:
         return Conclusion(question, "Not recorded", "unclear", "The report is of an earlier version.", advice)
     suspect = [row for row in rows if row["cause"] != "hard"]
     if not suspect:
-        text = "No row was set aside, and in none does the model keep giving another answer."
+        text = "No row was set aside, and none stands out from similar prompts."
         if rows:
             text += " Those that were never solved are under Rows, below."
         return Conclusion(question, "No row stands out", "unclear" if unused else "good", text, advice)
