@@ -22,7 +22,7 @@ KNOWN = {
     "most responses cut off": (
         Job(truncated=0.7),
         "Give the responses room",
-        "are cut off at sampling.max_tokens = 16",
+        "cut off at sampling.max_tokens = 16",
     ),
     "all responses cut off": (Job(truncated=1), "Mend what stopped", "nearly all responses are truncated"),
     "dead part": (Job(pass_rate=0.004, keys=TWO_PARTS), "Find out why routing", "routing is hardly ever earned"),

@@ -28,7 +28,7 @@ STATES_BY_COLOUR = ("active", "hopeless", "solved")
 
 def main_allocation_charts(report: RunReport) -> list[Chart]:
     """Return the two charts that show what the allocator has done."""
-    note = "Training prompts by their estimated pass rate; those not yet sampled are active. gvm-stream prompts lists them."
+    note = "Training prompts by estimated pass rate; those not yet sampled are active. gvm-stream prompts lists them."
     return [_difficulty(report), _by_state(report, "Prompts", "prompts", note)]
 
 
