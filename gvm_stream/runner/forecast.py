@@ -22,7 +22,7 @@ from gvm_stream.runner.display.terminal import size
 from gvm_stream.runner.gpus.fitting import LORA_RANK, Keys, changed
 from gvm_stream.runner.gpus.timing import BatchSeconds, batch_seconds, shares_gpus, trained_share
 from gvm_stream.runner.gpus.updates import UpdateSeconds
-from gvm_stream.runner.lengths import mean_length
+from gvm_stream.runner.lengths import forecast_length
 from gvm_stream.runner.setup.workload import CPU_SPEED, LEARNER_PASSES, MIN_BATCH_S
 from gvm_stream.stream.sizing.disk_needs import run_bytes
 from gvm_stream.stream.sizing.memory_needs import Shape, shape_of, trained_parameters
@@ -54,7 +54,7 @@ class RunLength(NamedTuple):
         ends = (
             run.steps * (run.steps < UNLIMITED_STEPS),
             run.epochs * prompts / config.allocation.prompts_per_step,
-            run.expected_generated_tokens / (rollouts * mean_length(config.sampling.max_tokens)),
+            run.expected_generated_tokens / (rollouts * forecast_length(config.sampling.max_tokens)),
             run.max_seconds / batch_s,
         )
         known = [end for end in ends if 0 < end < math.inf]
@@ -78,7 +78,7 @@ def _sentences(config: Config, gpus: Sequence[Gpu], prompts: int) -> list[str]:
         return []
     steps, seconds, bounded = RunLength.of(config, shape, gpus, prompts)
     disk = OTHER_BYTES + run_bytes(config, shape, steps, seconds, elsewhere=bool(weights_root(config, shape)))
-    length = math.ceil(mean_length(config.sampling.max_tokens))
+    length = math.ceil(forecast_length(config.sampling.max_tokens))
     time = _rounded(seconds) + " per 100 batches" * (not bounded)
     first = f"Calculated, not measured: about {time} if responses average {length:,} tokens, and {size(disk)} of disk."
     folder = Path(config.run.dir).absolute()
@@ -96,14 +96,17 @@ def _sentences(config: Config, gpus: Sequence[Gpu], prompts: int) -> list[str]:
 def _on_gpus(config: Config, shape: Shape, gpus: Sequence[Gpu]) -> tuple[float, float]:
     """Return the seconds of a batch with its weight update, and those of sampling it."""
     shared = shares_gpus(config, len(gpus))
-    batch = BatchSeconds.of(config, shape, gpus[0], shared=shared)
+    response = forecast_length(config.sampling.max_tokens)
+    batch = BatchSeconds.of(config, shape, gpus[0], shared=shared, response=response)
     update = UpdateSeconds.of(config, shape, gpus[0], SharedMemory.here(), shared=shared)
     return update.added_to(batch.total, config), batch.sampling
 
 
 def _on_cpu(config: Config, shape: Shape) -> tuple[float, float]:
     learner, cap, token_s = config.learner, config.sampling.max_tokens, shape.parameters / CPU_SPEED
-    tokens = config.allocation.prompts_per_step * NEW_PROMPT_TOKENS + step_budget(config.allocation) * mean_length(cap)
+    tokens = config.allocation.prompts_per_step * NEW_PROMPT_TOKENS + step_budget(config.allocation) * forecast_length(
+        cap
+    )
     sampling = (tokens / config.run.producers + DECODING_TOKENS * cap) * token_s / config.producer.threads
     passes = (LEARNER_PASSES + bool(learner.kl_coefficient)) * trained_share(config) * tokens * token_s
     steps = learner.mini_batches * OPTIMIZER_TOKENS * trained_parameters(config, shape) / CPU_SPEED
