@@ -18,6 +18,7 @@ from gvm_stream.commands.doctor import content, engines, machine, memory, networ
 from gvm_stream.config import Config, MetricsSection, ProducerSection, StreamSection
 from gvm_stream.config.file import load_config
 from gvm_stream.errors import ConfigError
+from gvm_stream.models.hub import asking_anew
 from gvm_stream.runner.gpus import placement
 from gvm_stream.runner.gpus.placement import Gpu
 from gvm_stream.stream.protocol.keys import create_keys, fingerprint, load_pair
@@ -186,7 +187,7 @@ def test_own_keys_are_named_and_may_not_do_for_other_hosts(address: str, result:
 
 def test_doing_without_keys_is_warned_of() -> None:
     finding = network.keys(StreamSection(allow_plaintext=True))
-    assert (finding.result, "anyone who reaches tcp://127.0.0.1:5710" in finding.found) == ("warn", True)
+    assert (finding.result, "anyone who reaches this machine" in finding.found) == ("warn", True)
 
 
 def test_a_hub_out_of_reach_is_not_asked_again(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -194,8 +195,10 @@ def test_a_hub_out_of_reach_is_not_asked_again(monkeypatch: pytest.MonkeyPatch) 
 
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
     monkeypatch.setattr(constants, "ENDPOINT", f"http://{free_address().removeprefix('tcp://')}")
-    assert network.hub().result == "warn"
-    assert constants.HF_HUB_OFFLINE
+    with asking_anew():
+        assert network.hub().result == "warn"
+        assert constants.HF_HUB_OFFLINE
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
     assert "HF_HUB_OFFLINE is set" in network.hub().found
 
 
