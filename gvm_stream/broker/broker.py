@@ -18,7 +18,7 @@ import logging
 
 from gvm_stream.broker import status
 from gvm_stream.broker.history.problems import hopeless
-from gvm_stream.broker.history.suspects import rows_to_check
+from gvm_stream.broker.history.suspects import repeated_answers, rows_to_check
 from gvm_stream.broker.parts import BrokerParts
 from gvm_stream.broker.peers.leases import Peer
 from gvm_stream.stream.protocol import messages as m
@@ -149,5 +149,6 @@ class Broker(BrokerParts):
         report["heldout_fitted"] = state.evaluation_size.prompts
         report["set_aside"] = len(state.unscorable.set_aside)
         report["rows_to_check"] = rows_to_check(state, self.prompts)
+        report["repeated_answers"] = repeated_answers(state)
         report["time"] = self.time.report(now)
         return report

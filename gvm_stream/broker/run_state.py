@@ -63,6 +63,7 @@ from gvm_stream.broker.storage.journal import (
     Restarted,
     RewardCodeRead,
     RunEnded,
+    Stopped,
     Trained,
     WeightsPublished,
 )
@@ -121,7 +122,9 @@ class RunState(RunData):
             case CheckpointsAdvanced():
                 self.oldest_checkpoint_step = entry.step
             case RunEnded():
-                self.ended = True
+                self.ended = self.record.stopped = True
+            case Stopped():
+                self.record.stopped = True
             case LastBatchChosen():
                 self.last = entry
             case LengthEstimated():

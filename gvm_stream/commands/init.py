@@ -31,8 +31,12 @@ def _init(options: argparse.Namespace, overrides: list[str]) -> int:
     check_hub_for(options.model, options.data)
     from gvm_stream.config.overrides import Overrides
     from gvm_stream.runner.setup.decisions import decide
+    from gvm_stream.verify.reward.guess_notice import guess_notice
 
-    text = decide(options.model, options.data, Overrides.of(overrides), out=out).text()
+    draft = decide(options.model, options.data, Overrides.of(overrides), out=out)
+    if notice := guess_notice(draft.config().verifier):
+        draft.notes.append(f"Note: {notice}.")
+    text = draft.text()
     try:
         out.parent.mkdir(parents=True, exist_ok=True)
         with out.open("x", encoding="utf-8") as file:

@@ -8,6 +8,7 @@ import msgspec
 import numpy as np
 from msgspec.structs import replace
 
+from gvm_stream.allocator.monitoring.census import shown_states
 from gvm_stream.allocator.selection.states import STATES
 from gvm_stream.broker.history.suspects import suspects
 from gvm_stream.broker.resume.allowed_changes import SPOOL, read_config
@@ -66,7 +67,8 @@ def read_prompt_rows(run: Path) -> list[PromptRow]:
     last those that were not sampled. Raise the errors of `read_state`."""
     state, prompts = read_state(run)
     allocator, positions, version = state.allocator, np.arange(len(prompts.train)), max(state.newest_version, 0)
-    stats, states = allocator.planner.prompt_stats(positions, version), allocator.planner.states(positions, version)
+    stats = allocator.planner.prompt_stats(positions, version)
+    states = shown_states(allocator.planner, positions, version)
     a, b = stats.posterior.matched()
     rows, reasons = [], state.stops.reasons()
     for i, prompt in enumerate(prompts.train):

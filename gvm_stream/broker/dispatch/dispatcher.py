@@ -48,6 +48,7 @@ from gvm_stream.broker.storage.journal import (
     Restarted,
     RewardCodeRead,
     RunEnded,
+    Stopped,
     Trained,
     Upgraded,
     WeightsPublished,
@@ -344,6 +345,10 @@ class Dispatcher:
         """Note that nothing is left to do. An allocator that is killed during the goodbyes and restarted then does
         not wait for processes that have already ended."""
         self._apply(RunEnded())
+
+    def stop(self) -> None:
+        """Note that the run was told to stop."""
+        self._apply(Stopped())
 
     # --- internal ---
 

@@ -36,6 +36,7 @@ class Ending:
     def stop(self, reason: str, now: float) -> None:
         """End the run early but in order, with a checkpoint, the report and goodbyes."""
         if not self.message:
+            self._context.dispatcher.stop()
             self._begin(reason, now)
 
     def fail(self, reason: str, now: float) -> None:

@@ -155,6 +155,10 @@ class ProcessLost(_Entry, tag="dead", frozen=True, array_like=True, gc=False):
     role: str
 
 
+class Stopped(_Entry, tag="stop", frozen=True, array_like=True, gc=False):
+    """The run was told to stop, so the next restart follows no failure."""
+
+
 class Restarted(_Entry, tag="restart", frozen=True, array_like=True, gc=False):
     """The allocator was restarted at this point."""
 
@@ -168,6 +172,7 @@ Entry = (
     | Trained
     | CheckpointsAdvanced
     | RunEnded
+    | Stopped
     | Restarted
     | ProcessLost
     | LastBatchChosen

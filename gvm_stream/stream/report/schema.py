@@ -10,7 +10,14 @@ from typing import Any, Literal, NotRequired, TypedDict
 from gvm_stream.tasks.data.prompt_store import LeftOut
 
 DiagnosisKind = Literal[
-    "copies", "diverged", "diverged_truncated", "reward_failed", "truncated", "none_accepted", "all_accepted"
+    "copies",
+    "diverged",
+    "diverged_truncated",
+    "reward_failed",
+    "constant_reward",
+    "truncated",
+    "none_accepted",
+    "all_accepted",
 ]
 
 
@@ -227,7 +234,7 @@ class RowToCheck(TypedDict):
     id: str
     """Id of its prompt, which ends with the number of the row."""
     cause: str
-    """`set_aside`, `wrong_gold` if its gold answer is likely wrong, or `hard`."""
+    """`set_aside`, `wrong_gold` if the model keeps giving one other answer, or `hard`."""
     why: str
     """The evidence, in words."""
     prompt: str
@@ -485,6 +492,8 @@ class RunReport(TypedDict):
     """Whether every attempt and every token has exactly one disposition."""
     faults: dict[str, int]
     """Numbers of `allocator_restarts`, `learners_lost`, `producers_lost`, `messages_refused` and `lost_batches`."""
+    resumes: NotRequired[int]
+    """Number of the `allocator_restarts` that followed a stop or the end of the run, and no failure."""
     allocation: AllocationReport
     """Allocation policy and its measured effect."""
     costs: NotRequired[CostsReport | None]
@@ -503,6 +512,8 @@ class RunReport(TypedDict):
     """Number of training rows that were set aside because no response to them could be scored."""
     rows_to_check: NotRequired[list[RowToCheck]]
     """The first 20 training rows that `gvm-stream prompts` says to check."""
+    repeated_answers: NotRequired[list[int]]
+    """Number of training rows that were never solved and mostly got one answer, and of all with four rollouts."""
     judge: NotRequired[dict[str, int]]
     """Numbers of `calls` to `verifier.judge` and of its `tokens`."""
     harm: NotRequired[str]
