@@ -109,7 +109,7 @@ class VerifierSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     """Number of verifier processes per producer. 0, which `init` and `train` choose with a GPU: one, and up to eight
     once verdicts take a millisecond of CPU time, unless the reward uses a GPU or much memory."""
     timeout_s: Annotated[float, Meta(gt=0)] = 10.0
-    """Time limit of a verdict, in seconds. A response whose verdict takes longer is unscorable."""
+    """Time limit of a verdict, in seconds. A response whose verdict takes longer is not trained on."""
     memory_mib: Annotated[int, Meta(ge=64)] = 4096
     """Largest memory that a verifier process may allocate beside what it imports, in MiB."""
     recycle_after: Annotated[int, Meta(ge=1)] = 100_000

@@ -13,9 +13,9 @@ from itertools import chain
 from operator import itemgetter
 from pathlib import Path
 from types import MappingProxyType
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
-from gvm_stream.common.files import text_encoding
+from gvm_stream.common.files import text_encoding, undecodable
 from gvm_stream.config import DataSection, ReasoningGymSection, VerifierSection
 from gvm_stream.config.data import FILES as FILES
 from gvm_stream.config.data import TABLES, PromptSource
@@ -23,16 +23,18 @@ from gvm_stream.config.data import Split as Split
 from gvm_stream.config.verifier import used_kinds
 from gvm_stream.dependencies.installed import install_advice
 from gvm_stream.errors import ConfigError, DataError
+from gvm_stream.tasks.cached_datasets import cached_splits
 from gvm_stream.tasks.data.arrow import check_files, holds_bytes, spare_address_space
 from gvm_stream.tasks.data.column_template import template_columns
 from gvm_stream.tasks.data.columns import cell, column_names, listed, nearest, other_spellings
-from gvm_stream.tasks.data.csv_and_excel import Header, csv_rows, sheet_names, sheet_rows
+from gvm_stream.tasks.data.csv_and_excel import Header, csv_rows, find_separator, sheet_names, sheet_rows
 from gvm_stream.tasks.data.floats import dataset_rows, parquet_rows
 from gvm_stream.tasks.data.json_files import Row, Rows, json_rows
 from gvm_stream.tasks.data.limits import (
     NO_MEMORY,
     TOO_DEEP,
     first_rows,
+    lines_of,
     pieces_of,
     row_size,
 )
@@ -237,8 +239,7 @@ def reading(where: str, source: str) -> Iterator[None]:
     except PermissionError as error:
         raise DataError(f"{where} cannot be read: no permission for {error.filename or 'it'}") from error
     except UnicodeDecodeError as error:
-        byte = f"0x{error.object[error.start]:02x}"
-        raise DataError(f"{where} is not encoded as UTF-8 (it has the byte {byte}); save it as UTF-8") from error
+        raise DataError(f"{where} {undecodable(error)}") from error
     except MemoryError:
         raise DataError(f"{where} {NO_MEMORY}") from None
     except RecursionError:
@@ -254,7 +255,7 @@ def _dataset_rows(data: DataSection, path: str, split: str, where: str, header: 
         if source == "xlsx":
             yield from sheet_rows(path, data.sheet, where, header)
         elif source in TEXTS:
-            pieces = _text_pieces(path, where)
+            pieces = _text_pieces(path)
             yield from json_rows(pieces, where) if "json" in source else csv_rows(pieces, where, header)
         else:
             check_files(Path(path), source, where)
@@ -263,7 +264,16 @@ def _dataset_rows(data: DataSection, path: str, split: str, where: str, header: 
                 yield number, row
 
 
-def _text_pieces(path: str, where: str) -> Iterator[str]:
+def has_semicolons(data: DataSection, split: Split) -> bool:
+    """Return whether a split is a table with semicolons between its cells, as spreadsheets save one where numbers have
+    a decimal comma."""
+    path = data.train if split == "train" else data.heldout
+    if data.file_format(path) not in ("csv", "tsv") or Path(path).is_fifo():  # a pipe can be read only once
+        return False
+    return find_separator(lines_of(_text_pieces(path), path), Header(data.column_names))[0] == ";"
+
+
+def _text_pieces(path: str) -> Iterator[str]:
     """Yield the text of a file, which may be compressed, or of all files that a pattern names."""
     file = Path(path)
     if file.suffix[1:].lower() in TEXTS and not (set(path) & set("*?[") and not file.exists()):
@@ -271,7 +281,7 @@ def _text_pieces(path: str, where: str) -> Iterator[str]:
         encoding = "utf-8-sig"
         if file.is_file():  # a pipe can be read only once
             with file.open("rb") as content:
-                encoding = text_encoding(content, where)
+                encoding = text_encoding(content)
         with file.open(encoding=encoding, newline="") as text:
             yield from pieces_of(text)
         return
@@ -282,7 +292,7 @@ def _text_pieces(path: str, where: str) -> Iterator[str]:
     manager = StreamingDownloadManager()
     for name in manager.iter_files(manager.extract(list(DataFilesList.from_patterns([path])))):
         with xopen(name, "rb") as content:
-            encoding = text_encoding(content, where)
+            encoding = text_encoding(content)
         with xopen(name, "rb") as content, io.TextIOWrapper(content, encoding) as text:
             yield from pieces_of(text)
 
@@ -304,8 +314,7 @@ def _loaded_rows(data: DataSection, source: str, path: str, split: str, where: s
                 yield from parquet_rows(path, images=data.images)
             elif source == "parquet":
                 yield from load("parquet", data_files=path, split="train")
-            elif (folder / "dataset_dict.json").is_file():
-                saved = load_from_disk(path)
+            elif saved := cached_splits(path, data.name, data.revision, where) or _saved_splits(folder):
                 if split not in saved:
                     raise DataError(f"{where} has no split {split!r}; its splits are {', '.join(saved)}")
                 yield from rows(saved[split])
@@ -317,6 +326,12 @@ def _loaded_rows(data: DataSection, source: str, path: str, split: str, where: s
             raise
         except (DatasetsError, RuntimeError) as error:  # the latter for data sets with a loading script
             raise ValueError(str(error)) from error
+
+
+def _saved_splits(folder: Path) -> Mapping[str, Any] | None:
+    from datasets import load_from_disk
+
+    return load_from_disk(str(folder)) if (folder / "dataset_dict.json").is_file() else None
 
 
 def _reasoning_gym_rows(section: ReasoningGymSection, split: Split, *, entries: bool) -> Iterator[RawRow]:

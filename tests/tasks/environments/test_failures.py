@@ -13,7 +13,7 @@ from gvm_stream.tasks.environments.agents.request import ChatBody
 from gvm_stream.tasks.environments.agents.response import response_body
 from gvm_stream.tasks.environments.failures import failed
 from gvm_stream.tasks.environments.messages import TurnCompletion
-from gvm_stream.tasks.environments.notices import FILE_VARIABLE, NoticeFile, kind_of
+from gvm_stream.tasks.environments.notices import FILE_VARIABLE, NoticeFile
 from gvm_stream.tasks.environments.start import command_of
 from gvm_stream.tasks.environments.tools.results import UnsupportedResult
 from gvm_stream.tasks.environments.trl_factory import FactoryAgent, Instance
@@ -61,10 +61,6 @@ def test_a_method_that_hangs_is_named():
         asyncio.run(asyncio.wait_for(Instance().run(released.wait, timeout=10), 0.01))
     released.set()
     assert "It was waiting for Event.wait." in failed(raised.value).traceback
-
-
-def test_problems_that_differ_in_values_only_are_of_one_kind():
-    assert kind_of("message 3 has 'a'") == kind_of('message 12 has "b"') != kind_of("message 3 lacks 'a'")
 
 
 @pytest.mark.parametrize(("given", "expected"), [("", "127.0.0.1"), ("a", "a,127.0.0.1"), ("*", "*")])
