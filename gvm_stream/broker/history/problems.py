@@ -76,7 +76,8 @@ def diagnose_evaluation(
         return ""
     kind: DiagnosisKind | None
     if result.step == 0:
-        kind = evaluation_diagnosis(result.rewards, result.accuracy, result.truncated, overlong)
+        guessed = record.success_guessed
+        kind = evaluation_diagnosis(result.rewards, result.accuracy, result.truncated, overlong, guessed=guessed)
     elif record.rewards.compared_late:
         kind = None
     elif record.diagnosis_kind not in COLLAPSES and _has_collapsed(record, result):

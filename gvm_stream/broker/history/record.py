@@ -41,6 +41,10 @@ class Record(msgspec.Struct):
     evaluations: list[EvalRow] = []
     restarts: int = 0
     """Number of restarts of the allocator."""
+    resumes: int = 0
+    """Number of those that followed a stop or the end of the run, and no failure."""
+    stopped: bool = False
+    """True from such a stop to the next restart."""
     collapsed: bool = False
     """True once the policy's entropy has collapsed, even if it rises again."""
     diagnosis: str = ""
@@ -112,6 +116,7 @@ class Record(msgspec.Struct):
     def restarted(self) -> None:
         """Count a restart of the allocator. The verifier may have been repaired meanwhile."""
         self.restarts += 1
+        self.resumes, self.stopped = self.resumes + self.stopped, False
         self.before_restart = self.judged, sum(self.without_verdict.values())
 
     def judge(self, reason: str | None) -> bool:

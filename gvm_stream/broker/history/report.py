@@ -77,6 +77,7 @@ def build_report(
         "attempts": attempts,
         "ledger_conserved": conserved,
         "faults": faults,
+        "resumes": record.resumes,
         "allocation": allocation,
         "costs": costs,
         "producer_shares": producer_shares,

@@ -1,8 +1,10 @@
-"""Ranks the training rows that a person should check: set aside, likely with a wrong gold answer, or merely hard.
+"""Ranks the training rows that a person should check: set aside, with a repeated other answer, or merely hard.
 
 If a gold answer is wrong, the model gives the true one about as often as it succeeds on similar prompts, and it is
 rejected each time. If the row is hard, the model fails as on similar prompts, and seldom twice in the same way. The
 odds are the ratio of the probabilities of a row's rollouts under the two, times the odds before any rollout.
+
+The odds only rank the rows. A model also repeats mistakes of its own, at any odds, so the words say what was seen.
 """
 
 from __future__ import annotations
@@ -18,8 +20,10 @@ from gvm_stream.tasks.data.prompts import PromptSet
 
 PRIOR_ODDS = 1 / 30
 """Odds of a wrong gold answer before any rollout."""
-LIKELY, MIN_REPEATS = 0.25, 4
-"""Odds, and rejections of one answer, from which a gold answer is called likely wrong. A check is cheap."""
+WORTH_A_LOOK, MIN_REPEATS = 0.25, 4
+"""Odds, and rejections of one answer, from which a row is listed for its repeated answer. A check is cheap."""
+MOSTLY = 0.75
+"""Share of a row's failures from which one answer makes up most of them."""
 REPEATS = Posterior.of(np.array([0.5]), np.array([1.5]))
 """Distribution of the probability that a model repeats its wrong answer to a hard prompt."""
 STRENGTH = 2.0
@@ -28,7 +32,7 @@ MAX_ROLLOUTS = 64
 """Number of rollouts beyond which a row is judged by its shares, so that no probability underflows."""
 REPORTED, SHOWN_CHARACTERS = 20, 200
 
-CAUSES = {"set_aside": "set aside", "wrong_gold": "gold likely wrong", "hard": "hard"}
+CAUSES = {"set_aside": "set aside", "wrong_gold": "another answer repeated", "hard": "hard"}
 """The causes in the order in which to check them, each with its words."""
 
 
@@ -73,10 +77,23 @@ def rows_to_check(state: RunData, prompts: PromptSet) -> list[RowToCheck]:
     ]
 
 
+def repeated_answers(state: RunData) -> list[int]:
+    """Return the number of rows that are never solved and mostly get one answer, and that of all rows with enough
+    rollouts to tell. Unlike the odds, this holds if so many gold answers are wrong that similar prompts fail too."""
+    repeated = judged = 0
+    for prompt in state.allocator.prompts.ids:
+        successes, failures = state.allocator.evidence(prompt)
+        if successes + failures >= MIN_REPEATS:
+            judged += 1
+            repeats = state.rejected.most_frequent(prompt)[1]
+            repeated += not successes and repeats >= max(MIN_REPEATS, MOSTLY * failures)
+    return [repeated, judged]
+
+
 def unsolved(position: int, failures: int, repeats: int, a: float, b: float) -> Suspect:
     """Judge a row whose most frequent answer was rejected `repeats` times, under the prior Beta(a, b)."""
     odds, similar = _odds(failures, repeats, a, b), f"similar prompts succeed in {a / (a + b):.0%}"
-    if odds >= LIKELY and repeats >= MIN_REPEATS:
+    if odds >= WORTH_A_LOOK and repeats >= MIN_REPEATS:
         why = f"the same answer was rejected in {repeats} of {failures} rollouts, and {similar}"
         return Suspect(position, "wrong_gold", why, odds)
     rollouts = "1 rollout" if failures == 1 else f"{failures} rollouts"

@@ -25,7 +25,7 @@ from gvm_stream.stream.report.heldout_scores import (
     score_change,
     valid_evaluations,
 )
-from gvm_stream.stream.report.schema import EvaluationReport, LearnerReport, RunReport, rows_by_reason
+from gvm_stream.stream.report.schema import EvaluationReport, LearnerReport, RunReport
 
 if TYPE_CHECKING:
     from gvm_stream.broker.history.record import Record
@@ -36,6 +36,7 @@ RANKING_REWARDS = (
     "Rewards that only rank the responses of a group always have the same mean. With those, a held-out set with a "
     "verifier of its own (data.heldout_sets) shows progress."
 )
+UNEARNED_REWARD = "Training follows the reward. `gvm-stream rollouts` shows what earns it without being a success."
 OLDER_REWARD_FAILED = "the reward may have stopped working"
 """The words by which a report that has no `diagnosis_kind` says `reward_failed`."""
 
@@ -97,8 +98,7 @@ class JudgedHistory(NamedTuple):
     reward_failed: bool
     reward_since: int
     has_heldout: bool = True
-    has_more_heldout: bool = False
-    """Whether `eval.prompts` has left held-out prompts out."""
+    was_interrupted: bool = False
 
     def batches(self) -> Iterator[StepStats]:
         """Yield the figures of the batches between the first evaluation and the last."""
@@ -137,7 +137,7 @@ def verdict_of(report: RunReport, measure: Measure | None = None) -> RunVerdict:
         reward_failed=reward_failed,
         reward_since=report.get("reward_since", 0),
         has_heldout=report.get("heldout_prompts") != 0,
-        has_more_heldout="not_evaluated" in rows_by_reason(report),
+        was_interrupted=report.get("outcome") == "interrupted",
     )
     return judge(history)
 
@@ -184,7 +184,7 @@ def judge(history: JudgedHistory) -> RunVerdict:
     if doubt and finding is not RunFinding.UNCHANGED:
         return msgspec.structs.replace(verdict, finding=RunFinding.UNKNOWN)
     if finding is not RunFinding.WORSE:
-        return msgspec.structs.replace(verdict, advice=_advice(finding, history))
+        return msgspec.structs.replace(verdict, advice=UNEARNED_REWARD if finding is RunFinding.ONLY_REWARD else "")
     checkpoint = _better_checkpoint(history)
     best = checkpoint or "the one that the run began with (model.path), and not checkpoints/best"
     advice = f"Likely cause: {_cause(history, reward)}. The best model is {best}."
@@ -222,7 +222,10 @@ def _without_a_change(history: JudgedHistory) -> RunVerdict | None:
         note = "One is made before training, one after, and one every eval.every_steps batches."
         if history.reward_since:
             note += f" The reward changed after batch {history.reward_since}, so earlier ones do not count."
-        return RunVerdict(RunFinding.UNKNOWN, "the run has fewer than two valid evaluations", note=note)
+        advice = f"A resume with --run.steps={history.steps} only evaluates the model as it is, and gives the verdict."
+        can_end = history.was_interrupted and history.evaluations and history.evaluations[0]["step"] < history.steps
+        evidence = "the run has fewer than two valid evaluations"
+        return RunVerdict(RunFinding.UNKNOWN, evidence, note=note, advice=advice if can_end else "")
     scores = [estimate(row, history.measure)[0] or 0.0 for row in history.evaluations]
     is_constant = all(math.isclose(score, scores[0], abs_tol=1e-9) for score in scores)
     all_zero = not scores[0] and history.evaluations[-1].get("reward") == 0
@@ -253,15 +256,6 @@ def _in_words(score: ScoreChange, history: JudgedHistory) -> str:
         return f"{score.name} fell from {start} to {score.after:.3f} by batch {last} {score.margin_text}"
     end = f"{score.after:.3f}" if last == history.steps else f"{score.after:.3f} at batch {last}"
     return f"{score.name} went from {start} to {end} {score.margin_text}"
-
-
-def _advice(finding: RunFinding, history: JudgedHistory) -> str:
-    if finding is RunFinding.ONLY_REWARD:
-        return "Training follows the reward. `gvm-stream rollouts` shows what earns it without being a success."
-    if finding is RunFinding.UNCHANGED:
-        key = " (eval.prompts)" if history.has_more_heldout else ""
-        return f"More held-out prompts{key} or more batches would tell."
-    return ""
 
 
 def _doubt(history: JudgedHistory) -> str:

@@ -17,8 +17,8 @@ from gvm_stream.config.recommended import departure
 from gvm_stream.errors import plain
 from gvm_stream.learner.checkpoints.best_model import best_state
 from gvm_stream.runner.display import allocation, terminal
+from gvm_stream.runner.display.causes import causes
 from gvm_stream.runner.display.time_parts import time_parts
-from gvm_stream.runner.display.warnings import run_warnings
 from gvm_stream.stream.report.heldout_scores import (
     change_in_words,
     estimate,
@@ -50,7 +50,7 @@ def summary(report: RunReport, folder: Path, width: int = terminal.LINE_WIDTH, r
     verdict = verdict_of(report)
     rows = [
         *_heldout(report),
-        *run_warnings(report, verdict),
+        *((cause.label, cause.text) for cause in causes(report, verdict)),
         *_remarks(report),
         *allocation.summary_rows(report),
         *_training(report),

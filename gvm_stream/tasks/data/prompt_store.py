@@ -90,7 +90,7 @@ def _refused(bad_rows: Sequence[BadRow]) -> Iterator[LeftOut]:
     for (split, problem), found in kinds.items():
         rows = ", ".join(str(bad.row) for bad in found[:ROWS_SHOWN]) + (", ..." if len(found) > ROWS_SHOWN else "")
         noun = "row" if len(found) == 1 else "rows"
-        several = problem in ("unreadable_image", "image_count") and len({bad.detail for bad in found}) > 1
+        several = len({bad.detail for bad in found}) > 1
         cause = f"row {found[0].row}: " * several + found[0].detail
         text = f"{_counted(len(found), split + ' row')} left out, {problem}: {noun} {rows} ({cause})"
         yield LeftOut(reason=problem, split=split, rows=len(found), text=text)
