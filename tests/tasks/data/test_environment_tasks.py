@@ -79,7 +79,7 @@ def split(train: list[Task], heldout: list[Task]) -> PromptSet:
     [
         (sums(range(8)) * 3, [], (18, 2), "4 train rows left out, heldout_in_train"),
         ([task(i % 8, i, "1") for i in range(24)], [], (18, 2), "4 train rows left out"),
-        (sums(range(8)), sums(range(6, 9), "test"), (6, 3), "rows 7, 8 (the same task as heldout-1)"),
+        (sums(range(8)), sums(range(6, 9), "test"), (6, 3), "rows 7, 8 (row 7: the same task as heldout-1)"),
         (sums(range(8)), sums(range(8)), (6, 2), "data.heldout_share of these is held out instead"),
     ],
     ids=["repeated", "repeated with ids", "overlapping", "one set for both"],
