@@ -130,7 +130,7 @@ def _evaluate(
             cut = completion.finish == "length" and config.verifier.overlong.mode != "score" and not verdict.accepted
             stand_in = completion.stand_in or cut or bool(verdict.error)
             found.add(prompt.id, verdict.reward, success=verdict.accepted and not stand_in, stand_in=stand_in)
-            found.parts.add(verdict.parts)
+            found.parts.add(verdict.parts, failed=bool(verdict.error))
     found.lower_stand_ins(RewardFloor())
     guessed = any(isinstance(one, VerdictScored) and one.guessed for one in verdicts)
     if warns_of_guess(config.verifier) and guessed:

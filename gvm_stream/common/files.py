@@ -21,6 +21,9 @@ CANDIDATES = (
 )
 """Encodings among which chardet chooses. With all that it knows, it takes the signs for times and division, or an
 Italian accent, for a word in Windows Cyrillic, Mac Greek or Hebrew."""
+CLOSE = 0.8
+"""Share of the confidence in Windows-1250 from which Windows-1252 is taken in its place. English with a pound sign or
+an accent gets about 0.9, and Polish, Czech or Hungarian about 0.3."""
 INPUTS = "inputs"
 """Folder in a run directory with what `gvm_stream.train` was given. It is there before the run."""
 
@@ -66,15 +69,21 @@ def text_encoding(file: IO[bytes]) -> str:
             sample += b"".join(line for line in block.splitlines(keepends=True) if not line.isascii())
     if sample.isascii():
         return "utf-8"
-    import chardet
-    import ftfy
+    return "cp1252" if _is_western(sample) else "utf-8"
 
-    found = chardet.detect(
-        sample, max_bytes=len(sample), include_encodings=CANDIDATES, compat_names=False, no_match_encoding="utf-8"
+
+def _is_western(sample: bytes) -> bool:
+    """Return whether this text is in Windows-1252."""
+    import chardet
+    from ftfy.badness import is_bad
+
+    found = chardet.detect_all(
+        sample, ignore_threshold=True, max_bytes=len(sample), include_encodings=CANDIDATES, compat_names=False
     )
+    names = [one["encoding"] for one in found]
+    is_close = names[:2] == ["cp1250", "cp1252"] and found[1]["confidence"] >= CLOSE * found[0]["confidence"]
     # To chardet, a file that is partly UTF-8 looks like Windows-1252. ftfy knows the garbled text that this gives.
-    is_western = found["encoding"] == "cp1252" and not ftfy.is_bad(sample.decode("cp1252", "replace"))
-    return "cp1252" if is_western else "utf-8"
+    return (names[0] == "cp1252" or is_close) and not is_bad(sample.decode("cp1252", "replace"))
 
 
 def undecodable(error: UnicodeDecodeError, place: str = "") -> str:

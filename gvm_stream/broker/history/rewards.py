@@ -27,12 +27,12 @@ def watch_reward(state: RunData, item: WorkItem, outcome: Scored, result: Attemp
     rewards.unstated |= outcome.success is None
     if not (outcome.stand_in or (outcome.truncated and state.allocator.settings.truncated_last)):
         rewards.observe(outcome.reward, success=outcome.accepted, guessed=result.guessed)
-    if not result.parts or item.group == GREEDY:
+    if not (result.parts or result.error) or item.group == GREEDY:
         return
     if is_evaluation(item.rollout_id) and state.evaluation.current:
-        state.evaluation.current.parts.add(result.parts)
+        state.evaluation.current.parts.add(result.parts, failed=bool(result.error))
     elif (step := state.step_of(item)) >= state.allocator.committed_steps:
-        rewards.parts.setdefault(step, PartMeans()).add(result.parts)
+        rewards.parts.setdefault(step, PartMeans()).add(result.parts, failed=bool(result.error))
 
 
 def watch_verdict(state: RunData, item: WorkItem, result: AttemptResult, *, quarantine: bool) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import math
 import os
+import re
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -255,5 +256,6 @@ def _heldout_rows(report: RunReport) -> str:
 
 def _without_own_folder(config: dict[str, Any]) -> dict[str, Any]:
     """Every run of `gvm_stream.train` has its own copies of data and rewards. Their names alone tell them apart."""
-    own = json.dumps(f"{config.get('run.dir')}/{INPUTS}/").removesuffix('"')
-    return dict(json.loads(json.dumps(config).replace(own, f'"{INPUTS}/')))
+    folder = json.dumps(Path(str(config.get("run.dir"))).name).strip('"')  # `run.dir` may be relative
+    own = rf'"(?:[^"]*/)?{re.escape(folder)}/{INPUTS}/'
+    return dict(json.loads(re.sub(own, f'"{INPUTS}/', json.dumps(config))))

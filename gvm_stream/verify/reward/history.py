@@ -32,15 +32,19 @@ def _trains_on_successes(config: Config) -> bool:
 
 class PartMeans(msgspec.Struct):
     sums: dict[str, tuple[float, int]] = {}
+    failed: int = 0
+    """Number of responses that made the reward fail. They have no parts, and have earned none."""
 
-    def add(self, parts: Mapping[str, float]) -> None:
+    def add(self, parts: Mapping[str, float], *, failed: bool = False) -> None:
+        self.failed += failed
         for name, value in parts.items():
             if name in self.sums or len(self.sums) < MAX_PARTS:
                 total, count = self.sums.get(name, (0.0, 0))
                 self.sums[name] = total + value, count + 1
 
     def means(self) -> dict[str, float]:
-        return {name: total / count for name, (total, count) in self.sums.items()}
+        """A failed response lowers the mean of a reward, and leaves that of a penalty alone."""
+        return {name: min(total / count, total / (count + self.failed)) for name, (total, count) in self.sums.items()}
 
 
 class RewardHistory(msgspec.Struct):

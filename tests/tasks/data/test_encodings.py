@@ -19,6 +19,10 @@ WESTERN = [
     "What is 196 ÷ 4?",
     "Solve x² = 9.",
     "What is ½ of £5?",
+    "A pen costs £3. How much are two?",
+    "José has 3 apples and eats one. How many are left?",
+    "Renée buys 3 jalapeños. How many?",
+    "A room is 3 m². How large are two?",
     "Tom’s angle is 30°.",  # noqa: RUF001
 ]
 SUMS = [f"What is {n} + 1?" for n in range(2000)]
