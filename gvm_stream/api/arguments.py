@@ -13,6 +13,7 @@ from gvm_stream.config.wording import Detail
 from gvm_stream.errors import ConfigError, plain
 
 MAX_SHOWN = 80
+OUTPUT_DIR = "runs/train"
 
 
 @dataclass

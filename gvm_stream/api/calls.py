@@ -19,6 +19,7 @@ from gvm_stream.broker.fingerprints.fingerprint import CODE, Fingerprint, file_c
 from gvm_stream.broker.fingerprints.sources import source_fingerprint
 from gvm_stream.broker.resume.allowed_changes import FIXED, SPOOL, changes, read_config, unfinished_notice
 from gvm_stream.common.files import INPUTS, checkpoint_folders, numbered_folders
+from gvm_stream.common.kept_models import kept_model
 from gvm_stream.common.private_files import keyed, same_checksum
 from gvm_stream.config import BUDGETS, Config
 from gvm_stream.config.credentials import referenced
@@ -29,6 +30,7 @@ from gvm_stream.config.overrides import Overrides
 from gvm_stream.config.printing import toml_value
 from gvm_stream.config.wording import PYTHON_CALL
 from gvm_stream.errors import ConfigError, DataError, GvmStreamError
+from gvm_stream.runner.own_models import origin_of
 from gvm_stream.tasks.data.prompt_store import load_prompt_set
 from gvm_stream.tasks.data.rows.source import SourceRows
 
@@ -100,19 +102,21 @@ def call_of(keys: Mapping[str, object], code: str, wanted: Path, own: Iterable[s
         if WRITTEN.search(f"/{value}"):
             found[key] = f"{INPUTS}/{Path(value).name}"
         elif os.path.exists(value):
-            found[key] = OF_FILE + file_checksum(Path(value), model=key == "model.path")
+            found[key] = OF_FILE + (origin_of(value).checksum if key == "model.path" else file_checksum(Path(value)))
     reward = source_fingerprint(_code_paths(keys))
     return CallRecord(wanted.name, found, code and keyed(code), VERSION, reward, frozenset(own))
 
 
 def in_folder(keys: Mapping[str, object], folder: Path) -> dict[str, object]:
     """Return keys with the files that `train` writes as those of the run in `folder`. Rows keep the format in which
-    that run has them."""
+    that run has them, and models are its copies."""
     moved: dict[str, object] = _moved(dict(keys), f"{folder / INPUTS}/")
     stored = read_config(folder / "config.json")
     for key, old in (("data.train", stored.data.train), ("data.heldout", stored.data.heldout)) if stored else ():
         if WRITTEN.search(new := str(moved.get(key))) and Path(old).stem == Path(new).stem:
             moved[key] = str(Path(new).with_name(Path(old).name))
+    for key in moved.keys() & {"model.path", "learner.teacher"} if stored else ():
+        moved[key] = kept_model(folder, str(moved[key]))
     return moved | {"run.dir": str(folder)}
 
 

@@ -14,12 +14,14 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from gvm_stream.api.agent_keys import FactoryCall, saved_agent, saved_tools
-from gvm_stream.api.arguments import Arguments, Findings, shown
+from gvm_stream.api.arguments import OUTPUT_DIR, Arguments, Findings, shown
 from gvm_stream.api.data_keys import data_keys, first_row, has_images, with_prompt_keys
 from gvm_stream.api.model_keys import given_model, processor_keys
 from gvm_stream.api.reward_keys import given_reward, trl_convention_keys
 from gvm_stream.api.trl_config import GrpoTranslation
 from gvm_stream.broker.completions.rollout_log import EACH
+from gvm_stream.common.files import numbered_folders
+from gvm_stream.common.kept_models import kept_model
 from gvm_stream.config import Config
 from gvm_stream.config.dotted_keys import nested
 from gvm_stream.config.error_messages import bad_values, unknown_keys
@@ -94,6 +96,7 @@ def translate(call: Arguments, staging: Path) -> Translated:
     grpo = GrpoTranslation(call.args, fields, own, findings)
     for_trl = grpo.with_defaults or of_trainer
     found = _output_settings(call, grpo.arguments, findings)
+    call.model = _kept_for_resume(call.model, found)
     keys, source, found.origin = given_model(call, own, grpo.arguments, staging, findings)
 
     may_see_images = own.get("data.images") is not False and takes_images(source)
@@ -209,6 +212,16 @@ def _output_settings(call: Arguments, fields: GrpoArguments, findings: Findings)
         found.resume = True
         found.named |= {"resume_from_checkpoint": checkpoint} if isinstance(checkpoint, str) else {}
     return found
+
+
+def _kept_for_resume(model: object, found: Translated) -> object:
+    """Return the copy that the run to resume has of the model, if it has one. The original may have changed, or be
+    gone."""
+    if not (found.resume and isinstance(model, str | PathLike)):
+        return model
+    runs, path = numbered_folders(Path(found.output_dir or OUTPUT_DIR).absolute()), os.fspath(model)
+    named = [run for run in runs if found.checkpoint and Path(found.checkpoint).resolve().is_relative_to(run.resolve())]
+    return next((copy for run in reversed(named or runs) if (copy := kept_model(run, path)) != path), model)
 
 
 def _is_path(value: str | PathLike[str]) -> bool:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from gvm_stream.api.arguments import Arguments, print_notes
+from gvm_stream.api.arguments import OUTPUT_DIR, Arguments, print_notes
 from gvm_stream.api.calls import CALL, CallRecord, Match, in_folder, own_run, require_result
 from gvm_stream.api.data_keys import Data
 from gvm_stream.api.keys import Translated, translate
@@ -27,6 +27,7 @@ from gvm_stream.broker.fingerprints.run import FINGERPRINTS
 from gvm_stream.broker.history.verdict import verdict_of
 from gvm_stream.broker.resume.allowed_changes import SPOOL
 from gvm_stream.common.files import checkpoint_folders
+from gvm_stream.common.kept_models import kept_model
 from gvm_stream.common.processes.start_failures import note_releases
 from gvm_stream.config.file import load_config
 from gvm_stream.config.wording import PYTHON_CALL
@@ -50,8 +51,6 @@ from gvm_stream.verify.reward_function import forget_functions
 if TYPE_CHECKING:
     import torch
     from torch.nn import Module
-
-OUTPUT_DIR = "runs/train"
 
 
 @dataclass(frozen=True)
@@ -181,7 +180,7 @@ def train(
 
     Args:
         model: A name on the Hugging Face hub, a folder, or a loaded model of transformers or peft. A loaded model has
-            the trained weights afterwards.
+            the trained weights afterwards. The directory of a run stands for its newest checkpoint.
         data: A list of dicts, a `Dataset`, a `DatasetDict`, a data frame, a file (such as JSON Lines, CSV or Parquet)
             or a name on the hub. A row has a `prompt`, which is a text or a list of chat messages, and an `answer` if
             the reward needs one. Other usual names are recognised, or given as `prompt_column` and `answer_column`.
@@ -254,7 +253,7 @@ def train(
         if given.origin:
             from gvm_stream.api.model_objects import update
 
-            origin = given.origin._replace(source=str(given.keys["model.path"]))
+            origin = given.origin._replace(source=kept_model(folder, str(given.keys["model.path"])))
             update(model, origin, result.model_path, result.report["config"]["model"]["dtype"])
     return result
 

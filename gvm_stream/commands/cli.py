@@ -219,12 +219,22 @@ def _load(path: Path, overrides: list[str], *, joins: bool = False) -> Resolved:
     from gvm_stream.config.file import resolve_config, resolve_joining
     from gvm_stream.config.sources import named_sources
     from gvm_stream.models.hub import check_hub_for
+    from gvm_stream.models.in_runs import is_run
 
     resolved = (resolve_joining if joins else resolve_config)(path, overrides)
     for source in filter(None, (resolved.config.model.path, resolved.config.learner.teacher)):
-        require_access(Path(source))
+        if not is_run(Path(source)):  # of which only a checkpoint is read
+            require_access(Path(source))
     check_hub_for(*named_sources(resolved.config))
     return resolved
+
+
+def _load_for_process(path: Path, overrides: list[str], *, joins: bool = False) -> Resolved:
+    """Return the configuration of an allocator, a learner or a producer, with the run's own copies of models."""
+    from gvm_stream.runner.own_models import for_one_process
+
+    resolved = _load(path, overrides, joins=joins)
+    return resolved._replace(config=for_one_process(resolved.config, path.parent))
 
 
 def _logging(name: str, role: str, config: Config) -> AbstractContextManager[None]:
@@ -284,7 +294,7 @@ def _joined(options: argparse.Namespace, overrides: list[str]) -> Path:
 def _allocator(options: argparse.Namespace, overrides: list[str]) -> int:
     from gvm_stream.broker.main import main as run_allocator
 
-    config, origins = _load(_joined(options, overrides), overrides, joins=options.resume)
+    config, origins = _load_for_process(_joined(options, overrides), overrides, joins=options.resume)
     require_access(Path(config.run.dir) / "allocator", write=True)
     with _logging("allocator", "allocator", config), _timeline("allocator", config):
         if options.supervised:
@@ -318,7 +328,7 @@ def _learner(options: argparse.Namespace, overrides: list[str]) -> int:
         raise ConfigError(f"--restarts {options.restarts}: expected --resume too, to continue from the last checkpoint")
     if options.restarts and "WORLD_SIZE" in os.environ:
         raise ConfigError(f"--restarts {options.restarts} under torchrun: expected torchrun's --max-restarts instead")
-    config, origins = _load(path := _joined(options, overrides), overrides, joins=True)
+    config, origins = _load_for_process(path := _joined(options, overrides), overrides, joins=True)
     require_access(Path(config.run.dir) / "checkpoints")
     with _logging("learner", "learner", config):
         if options.restarts:
@@ -366,7 +376,7 @@ def _producer(options: argparse.Namespace, overrides: list[str]) -> int:
     config = _load(config_path(options), overrides).config
     if config_path(options).suffix == ".toml" and (folder := _renumbered_folder(config)):
         overrides = [*overrides, f"--run.dir={folder}"]
-        config = _load(config_path(options), overrides).config
+    config = _load_for_process(config_path(options), overrides).config
     with _logging(options.name, "producer", config):
         if options.restarts:
             from gvm_stream.runner.launch import keep_running

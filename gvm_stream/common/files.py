@@ -10,6 +10,8 @@ from itertools import chain, count
 from pathlib import Path
 from typing import IO, Any
 
+from gvm_stream.common.kept_models import INPUTS as INPUTS
+from gvm_stream.common.kept_models import kept_model
 from gvm_stream.errors import ConfigError, StreamError
 
 BLOCK_BYTES, FIRST_LINE_BYTES = 1 << 20, 1 << 10
@@ -21,8 +23,6 @@ CANDIDATES = (
 )
 """Encodings among which chardet chooses. With all that it knows, it takes the signs for times and division, or an
 Italian accent, for a word in Windows Cyrillic, Mac Greek or Hebrew."""
-INPUTS = "inputs"
-"""Folder in a run directory with what `gvm_stream.train` was given. It is there before the run."""
 
 
 def read_limited(path: Path, max_bytes: int, what: str) -> bytes:
@@ -133,8 +133,8 @@ def unused_name(wanted: Path) -> Path:
 
 
 def with_own_inputs(value: Any, run: Path) -> Any:  # noqa: ANN401
-    """Return stored settings with the files that `train` has written as those in `run`. It may have been moved, and
-    another run may have taken its place."""
+    """Return stored settings with the files that `train` has written as those in `run`, and with its copies of
+    models. It may have been moved, and another run may have taken its place."""
     if isinstance(value, dict):
         return {with_own_inputs(name, run): with_own_inputs(member, run) for name, member in value.items()}
     if isinstance(value, list):
@@ -143,4 +143,6 @@ def with_own_inputs(value: Any, run: Path) -> Any:  # noqa: ANN401
         own, old, name = run.resolve() / INPUTS, Path(value).parent, Path(value).name
         if all(os.path.exists(own / one) for one in ("run.toml", name.partition(":")[0])) and old.resolve() != own:
             return str(own / name)
+    if isinstance(value, str) and value.startswith("/") and Path(value) != run.absolute():
+        return kept_model(run, value)
     return value

@@ -33,6 +33,6 @@ def host_engine(config: Config) -> str:
     on_cpu = config.producer.device == "cpu"
     if config.model.quantization or (on_cpu and config.sampling.max_tokens <= TRANSFORMERS_MAX_TOKENS):
         return "transformers"
-    folder = Path(config.model.path)
+    folder = Path(config.model.source)
     tiny = os.path.isdir(folder) and sum(file.stat().st_size for file in folder.glob("model*.safetensors")) < 4 * TINY
     return best_engine(tiny=tiny, spares_gpu=on_cpu and available_device() != "cpu")[0]

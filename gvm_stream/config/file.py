@@ -7,7 +7,7 @@ import logging
 import os
 import re
 import tomllib
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from itertools import islice
@@ -246,6 +246,13 @@ def _without_overflow(config: Config) -> Config:
     return _replace(config, model=_replace(config.model, dtype="float32"))
 
 
+def with_models(config: Config, change: Callable[[str], str]) -> Config:
+    """Return `config` with `change` applied to the paths of the model and the teacher."""
+    model = _replace(config.model, path=change(config.model.path))
+    learner = _replace(config.learner, teacher=change(config.learner.teacher))
+    return _replace(config, model=model, learner=learner)
+
+
 def _replace(section: S, **values: object) -> S:
     new = msgspec.structs.replace(section, **values)
     getattr(new, "__dict__", {}).update(getattr(section, "__dict__", {}))  # for `Config.by_host`
@@ -277,14 +284,13 @@ def _resolve_paths(config: Config, folder: Path) -> Config:
     environment = _replace(config.environment, folder=resolve(config.environment.folder))
     environment = _replace(environment, tools=tuple(map(resolve_class, environment.tools)))
     environment = _replace(environment, agent=resolve_class(environment.agent))
-    model = _replace(config.model, path=resolve(config.model.path))
-    learner = _replace(config.learner, teacher=resolve(config.learner.teacher))
+    config = with_models(config, resolve)
     config = _replace(config, verifier=with_function_files(config.verifier, resolve))
-    learner = _replace(learner, **{key: resolve_class(getattr(learner, key)) for key in LEARNER_CLASSES})
+    learner = _replace(config.learner, **{key: resolve_class(getattr(config.learner, key)) for key in LEARNER_CLASSES})
     config = _replace(
         config,
         run=_replace(config.run, methods=tuple(map(resolve_class, config.run.methods))),
         allocation=_replace(config.allocation, policy=resolve_class(config.allocation.policy)),
         producer=_replace(config.producer, engine=resolve_class(config.producer.engine)),
     )
-    return _replace(config, data=data, environment=environment, learner=learner, model=model, stream=stream)
+    return _replace(config, data=data, environment=environment, learner=learner, stream=stream)

@@ -13,7 +13,8 @@ from gvm_stream.models.quantization import Quantization, stored_quantization
 
 class ModelSection(Section, frozen=True, dict=True, kw_only=True, forbid_unknown_fields=True):
     path: Annotated[str, Meta(min_length=1)]
-    """Checkpoint folder or hub name of a causal language model, or of an adapter for one."""
+    """Folder or hub name of a causal language model, or of an adapter for one. The directory of a run stands for its
+    newest checkpoint."""
     dtype: Literal["auto", "float32", "bfloat16", "float16"] = "auto"
     """Data type in which producers and learner compute. The learner keeps its own weights in float32. auto: bfloat16 if
     the learner runs on GPUs of compute capability 8.0 or more; from 7.0, as on a T4, float16 with a loss scale, unless

@@ -15,8 +15,10 @@ from pathlib import Path
 from typing import Any
 
 from gvm_stream.common.files import with_own_inputs
+from gvm_stream.common.kept_models import kept_folder
 from gvm_stream.errors import ConfigError, ModelError
 from gvm_stream.models.hub import is_hub_name, is_silent, not_cached, why_offline
+from gvm_stream.models.in_runs import model_at
 
 ADAPTER = "adapter_config.json"
 """File by which an adapter is recognised."""
@@ -27,8 +29,8 @@ SMALL = ["*.json", "*.jinja", "*.txt", "*.model", "*.tiktoken", "tokenizer*", "*
 
 
 def with_revision(name: str, revision: str) -> str:
-    """Return the source of a hub model at a revision, which may be empty."""
-    return f"{name}@{revision}" if revision else name
+    """Return the source of a model at a revision, which may be empty. That of a run is its newest checkpoint."""
+    return f"{name}@{revision}" if revision else model_at(name)
 
 
 def split_revision(source: str) -> tuple[str, str | None]:
@@ -153,8 +155,9 @@ def base_of(source: str, *, download: bool = True) -> str:
         return source
     name = str(adapter.get("base_model_name_or_path") or "")
     if name:
+        folders = [kept_folder(run, name) for run in Path(source).absolute().parents]
         # peft writes a relative path as it was typed, in some folder above the adapter.
-        folders = [above / name for above in (Path.cwd(), *Path(source).absolute().parents)]
+        folders += [above / name for above in (Path.cwd(), *Path(source).absolute().parents)]
         folders += [Path(with_own_inputs(name, run)) for run in Path(source).absolute().parents]  # if it has moved
         base = next((str(folder) for folder in folders if (folder / "config.json").is_file()), "")
         base = base or with_revision(name, adapter.get("revision") or "")

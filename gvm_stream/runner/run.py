@@ -59,6 +59,7 @@ from gvm_stream.runner.gpus.placement import (
     visible_gpus,
 )
 from gvm_stream.runner.gpus.reservations import reserved
+from gvm_stream.runner.own_models import delete_left_copies, keep_models, origin_of, with_kept_models
 from gvm_stream.runner.preflight import preflight
 from gvm_stream.runner.run_folder import NO_RUN, new_folder, resumed_folder
 from gvm_stream.runner.supervisor import Supervisor
@@ -93,6 +94,7 @@ def run(
     """Run all processes in `run.dir`, or continue the run in `resume`. Return the exit status: 0 if the run finished,
     130 if it was interrupted. Raise GvmStreamError if it failed, or if it cannot continue as `config` says; nothing has
     changed in `resume` then. A second signal ends this process, or only the run if it is `embedded` in a program."""
+    config = with_kept_models(config, resume) if resume else config
     with ExitStack() as stack:
         if resume and (done := already_done(config, stack.enter_context(resumed_folder(resume)))):
             sys.stdout.write(f"{done}\n")
@@ -112,7 +114,8 @@ def _unfinished_run(config: Config) -> str:
     """Return a notice about the newest unfinished run that could continue with `config`, or an empty string."""
     for folder in reversed(numbered_folders(Path(config.run.dir))):
         before = None if has_allocator(folder) else read_config(folder / "config.json")
-        same = before and before.run.recipe == config.run.recipe and not fixed_changes(before, config)
+        now = with_kept_models(config, folder)
+        same = before and before.run.recipe == now.run.recipe and not fixed_changes(before, now)
         with suppress(StreamError, OSError):
             if same and (notice := unfinished_notice(folder, f"`{COMMAND_LINE.resume(folder)}`")):
                 return notice
@@ -196,6 +199,9 @@ def supervise(
     changes, placements = start
     folder = Path(config.run.dir)
     resumed_after = committed_batches(folder) if resume else None
+    if not resume:
+        delete_left_copies(config)
+    given, config = config.model.path, keep_models(config)
     # On a resume, this file becomes config.json only after the allocator has checked that the run can continue with it.
     settings = folder / ("resumed.json" if resume else "config.json")
     write_atomically(settings, written(config))
@@ -210,6 +216,8 @@ def supervise(
     ):
         for line in resume_notices(config, folder) if resume else _forecast(config, placements):
             progress.note(line)
+        if config.model.path != given:
+            progress.note(f"the run has its own copy of the model {origin_of(config.model.path).path}")
         for change in changes:
             progress.note(f"changed: {change}")
         if notice := retention_notice(config, given=limit_is_given(origins)):

@@ -14,6 +14,7 @@ import gvm_stream
 from gvm_stream.commands.cli import main
 from gvm_stream.common.files import checkpoint_folders
 from gvm_stream.errors import ConfigError
+from gvm_stream.runner.own_models import origin_of
 from tests.support import ROOT
 from tests.support.stream_processes import free_address
 
@@ -89,7 +90,8 @@ def test_a_resume_continues_from_the_checkpoint_that_it_names_or_is_refused(tmp_
     assert main(["learner", str(saved / "step-000002"), "--resume", "--run.steps=3"]) == 2
     assert main([*shlex.split(capsys.readouterr().err.partition("with: gvm-stream")[2]), "--plain"]) == 0
     report = json.loads((tmp_path / "run-2/report.json").read_text())
-    assert (report["steps"], report["config"]["model"]["path"]) == (1, str(run / "checkpoints/step-000002"))
+    model = origin_of(report["config"]["model"]["path"]).path
+    assert (report["steps"], model) == (1, str(run / "checkpoints/step-000002"))
 
     (saved / "step-000003/trainer/.metadata").unlink()
     with pytest.raises(ConfigError, match=r"cannot be continued from \(trainer/.metadata: No such file"):

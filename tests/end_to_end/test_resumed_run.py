@@ -6,6 +6,7 @@ import shlex
 
 import pytest
 
+from gvm_stream.runner.own_models import origin_of
 from tests.support.effort import few
 from tests.support.gate import Gate
 from tests.support.stream_processes import CONFIG, TIMEOUT_S, assert_account_sums, kill_all, report, started, steady
@@ -79,4 +80,4 @@ def test_a_finished_run_continues_says_that_it_is_done_and_is_followed_by_a_new_
     assert gvm(*command, "--plain").count("\nheld-out accuracy  ") == 1
     after = json.loads((tmp_path / "run-2" / "report.json").read_text())
     assert (after["outcome"], after["steps"]) == ("finished", 1)
-    assert after["config"]["model"]["path"] == str(run / "checkpoints" / "step-000003")
+    assert origin_of(after["config"]["model"]["path"]).path == str(run / "checkpoints" / "step-000003")

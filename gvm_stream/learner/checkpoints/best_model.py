@@ -7,7 +7,6 @@ is held under a second name, which survives restarts. A hard link takes no room 
 from __future__ import annotations
 
 import logging
-import os
 import re
 import shutil
 from collections.abc import Callable
@@ -21,6 +20,7 @@ from safetensors import SafetensorError
 from gvm_stream.common.files import unused_name
 from gvm_stream.config import EvalSection
 from gvm_stream.errors import ModelError
+from gvm_stream.learner.checkpoints.links import link_or_copy
 from gvm_stream.stream.protocol.messages import Evaluated, Published, WeightsInfo
 from gvm_stream.stream.weights.pinned import PinnedWeights
 
@@ -43,14 +43,6 @@ def best_state(folder: Path) -> BestState | None:
     with suppress(OSError, msgspec.DecodeError):
         return msgspec.json.decode((folder / "state.json").read_bytes(), type=BestState)
     return None
-
-
-def _link(source: Path, target: Path) -> None:
-    target.unlink(missing_ok=True)
-    try:
-        os.link(source, target)
-    except OSError:  # another file system, or one without hard links
-        shutil.copyfile(source, target)
 
 
 class BestModel:
@@ -84,7 +76,7 @@ class BestModel:
         """Hold the weights at `path` if they will be evaluated. They were trained on `step` batches."""
         if self.is_evaluated(step):
             try:
-                _link(path, self._held / f"evaluated-{step:06d}-{path.name}")
+                link_or_copy(path, self._held / f"evaluated-{step:06d}-{path.name}")
             except OSError as error:
                 log.warning("the weights after %d batches cannot be kept for the best model: %s", step, error)
 
@@ -161,7 +153,7 @@ class BestModel:
             partial.mkdir(parents=True)
             if not (adapter := self._write_adapter(weights, partial)):
                 self._describe(partial)
-                _link(weights, partial / "model.safetensors")
+                link_or_copy(weights, partial / "model.safetensors")
             (partial / "state.json").write_bytes(msgspec.json.encode(state))
             if (old := best_state(self._folder)) and step != old.step <= superseded:
                 aside = unused_name(self._folder.with_name(f"best-{old.step:06d}"))
