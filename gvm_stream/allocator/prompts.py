@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, islice
 from typing import Any
 
@@ -68,6 +68,24 @@ class Prompts:
         self.ids += fresh
         self.strata.add(len(fresh), frequency, stratum)
         self._grow(len(fresh))
+
+    def join_epoch(self, first: int) -> None:
+        """Let the prompts from position `first` on, which have just been added, take part in the rest of this epoch."""
+        if len(self._order):
+            rest = np.concatenate([self._order[self._cursor :], np.arange(first, len(self.ids))])
+            if self.shuffle:
+                np.random.default_rng((self._seed, self._epoch, first)).shuffle(rest)
+            self._order = np.concatenate([self._order[: self._cursor], rest])
+
+    def set_frequencies(self, runs: Sequence[tuple[int, float, str]]) -> None:
+        """Give all prompts new frequencies and strata, as in `Strata.runs`."""
+        frequencies = np.concatenate([np.full(count, frequency) for count, frequency, _ in runs])
+        if self._sampler is None and (frequencies != 1).any():
+            self._sampler = WeightedPromptSampler(self._seed)
+            self._sampler.add(len(self.ids), 1.0)
+        if self._sampler is not None:
+            self._sampler.set_frequencies(frequencies)
+        self.strata = Strata(runs)
 
     def draw_from(self, source: Iterable[PromptId], window: int) -> None:
         """Sample the prompts of `source` before the next epoch begins. Hold the newest `window` of them, or more if

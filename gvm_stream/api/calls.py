@@ -17,7 +17,7 @@ from gvm_stream.api.migrate import VERSION, as_recorded
 from gvm_stream.api.staging import STAGING, WRITTEN
 from gvm_stream.broker.fingerprints.fingerprint import CODE, Fingerprint, file_checksum
 from gvm_stream.broker.fingerprints.sources import source_fingerprint
-from gvm_stream.broker.resume.allowed_changes import FIXED, SPOOL, changes, read_config, unfinished_notice
+from gvm_stream.broker.resume.allowed_changes import FIXED, GROWING, SPOOL, changes, read_config, unfinished_notice
 from gvm_stream.common.files import INPUTS, checkpoint_folders, numbered_folders
 from gvm_stream.common.kept_models import kept_model
 from gvm_stream.common.private_files import keyed, same_checksum
@@ -40,6 +40,8 @@ INCIDENTAL = (*LENGTH, "stream.", "metrics.", "run.restarts", "run.log_format", 
 """Prefixes of the keys that may differ between two calls of the same run."""
 OWN = ("run.recipe", *FIXED)
 """Prefixes of the keys that identify a run: a call that changes one belongs to another run."""
+ROWS = "data.train"
+"""The key of the training rows. Whether other ones include those of a run is known only once they are prepared."""
 SOURCE = re.compile(r"model\.path|data\.(train|heldout|\w+_sets\..+\.path)")
 OF_FILE = "checksum "
 """Prefix of the value of a file or folder in a `CallRecord`."""
@@ -132,18 +134,20 @@ def _find_run(call: CallRecord, keys: Mapping[str, object], wanted: Path, checkp
         return None
     own = [run for run in runs if not run.foreign]
     if not own:
-        nearest = min(reversed(runs), key=lambda run: len(run.foreign))
+        nearest = min(reversed(runs), key=lambda run: len(run.foreign) + (ROWS in run.changed))
         _require_files(call, nearest)
         error = DataError if all("rows" in words for words in nearest.foreign) else ConfigError
         raise error(
             f"resume=True, but the call has {' and '.join(nearest.foreign)} than the run in {nearest.folder} began "
             "with; expected the same, or resume=False or another output_dir for a new run"
         )
+    own = [run for run in own if ROWS not in run.changed] or own
     fewest = min(len(run.changed) for run in own)
     nearest_runs = [run for run in own if len(run.changed) == fewest]
     if fewest and len(nearest_runs) > 1:
         listed = " and ".join(f"{run.folder} (which differs in {', '.join(run.changed)})" for run in nearest_runs)
         raise ConfigError(f"resume=True fits {listed} equally well; expected the arguments of one of these runs")
+    _require_files(call, nearest_runs[-1])
     return nearest_runs[-1]
 
 
@@ -155,7 +159,7 @@ def _unfinished_run(call: CallRecord, keys: Mapping[str, object], wanted: Path) 
             if (
                 (notice := unfinished_notice(folder, way))
                 and (run := _match(call, keys, folder, wanted))
-                and not run.foreign
+                and not (run.foreign or ROWS in run.changed)
             ):
                 return notice
     return ""
@@ -209,6 +213,7 @@ def _match(call: CallRecord, keys: Mapping[str, object], folder: Path, wanted: P
         changed = _changed_settings(keys, folder, config) if config else []
     changed = [key for key in changed if not key.startswith(INCIDENTAL)]
     foreign = [key for key in changed if key.startswith(OWN) and (key in new or _is_named(key) or not before)]
+    foreign = [key for key in foreign if key not in GROWING]
     words = [_in_words(key, old, new) for key in foreign] if (folder / SPOOL).exists() else []
     if before and _has_other_code(call, before):
         changed.append(CODE)

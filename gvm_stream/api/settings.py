@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from contextlib import suppress
+from pathlib import Path
 
 import msgspec
 
-from gvm_stream.api.calls import INCIDENTAL, LENGTH, OF_FILE, Match
+from gvm_stream.api.calls import INCIDENTAL, LENGTH, OF_FILE, ROWS, Match
 from gvm_stream.api.staging import InputFiles
 from gvm_stream.broker.fingerprints.fingerprint import CODE
 from gvm_stream.broker.resume.allowed_changes import FIXED, SPOOL
@@ -26,6 +27,7 @@ from gvm_stream.learner.checkpoints.retention import LIMIT, MIN_KEPT
 from gvm_stream.runner.setup.decisions import decide
 from gvm_stream.runner.setup.draft import Draft
 
+PROMPT_LIMIT = "data.max_prompt_tokens"
 DECISIONS = "run.toml"
 """The file among the inputs of a run that has each decided key with its reason, as `gvm-stream init` writes it."""
 
@@ -56,7 +58,9 @@ def resumed_config(keys: Mapping[str, object], match: Match, inputs: InputFiles,
         return new_config(keys, inputs, notes)
     # A data file may have moved. Its content is the same, and the run has its prompts.
     files = {key: stored[key] for key in ("data.train", "data.heldout") if before.get(key, "").startswith(OF_FILE)}
-    if not match.before or not {*match.changed} - {CODE}:  # nothing has to be decided again
+    if ROWS in match.changed:
+        files = {key: path for key, path in files.items() if key != ROWS} | _room_for_prompts(keys, folder, inputs)
+    if not match.before or not {*match.changed} - {CODE, ROWS}:  # nothing has to be decided again
         usual = {**defaults(), **implied_keys(keys)}
         reset = {key: usual[key] for key in (*LENGTH, *before) if key.startswith(INCIDENTAL) and key in usual}
         reset["stream.address"] = AUTO  # unless the call gives one: the last may be in use now
@@ -71,6 +75,19 @@ def resumed_config(keys: Mapping[str, object], match: Match, inputs: InputFiles,
     config = draft.final_config(Overrides(fixed | files, PYTHON_CALL))
     config = _keeping_method(stored, config, keys, kept | _last_keys(keys, before, match.changed) | recipe, inputs)
     return msgspec.structs.replace(config, run=msgspec.structs.replace(config.run, recipe=name))
+
+
+def _room_for_prompts(keys: Mapping[str, object], folder: Path, inputs: InputFiles) -> dict[str, object]:
+    """Return a limit for the prompts that also holds added rows, as far as the model has room beside the responses."""
+    if PROMPT_LIMIT in keys:
+        return {}
+    config = load_config(folder)
+    kept = {key: values_of(config)[key] for key in ("learner.lora_rank", "data.images", "sampling.max_tokens")}
+    try:
+        limit = _draft({**kept, **keys}, inputs).config().data.max_prompt_tokens
+    except GvmStreamError:  # preparing the rows says what is wrong with them
+        return {}
+    return {PROMPT_LIMIT: max(limit, config.data.max_prompt_tokens)}
 
 
 def _kept_evaluation(stored: Mapping[str, object], before: Mapping[str, object]) -> dict[str, object]:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from gvm_stream.api.arguments import OUTPUT_DIR, Arguments, print_notes
-from gvm_stream.api.calls import CALL, CallRecord, Match, in_folder, own_run, require_result
+from gvm_stream.api.calls import CALL, ROWS, CallRecord, Match, in_folder, own_run, require_result
 from gvm_stream.api.data_keys import Data
 from gvm_stream.api.keys import Translated, translate
 from gvm_stream.api.reward_keys import Reward
@@ -26,6 +26,7 @@ from gvm_stream.broker.fingerprints.fingerprint import CODE
 from gvm_stream.broker.fingerprints.run import FINGERPRINTS
 from gvm_stream.broker.history.verdict import verdict_of
 from gvm_stream.broker.resume.allowed_changes import SPOOL
+from gvm_stream.broker.resume.more_data import RowsChangedError, add_rows
 from gvm_stream.common.files import checkpoint_folders
 from gvm_stream.common.kept_models import kept_model
 from gvm_stream.common.processes.start_failures import note_releases
@@ -197,9 +198,10 @@ def train(
             share of its rows. With `heldout_share=0`, or a single task, there are none and nothing is evaluated.
         output_dir: The run directory, for checkpoints, logs and `report.html`. A number is added if it is taken.
         resume: Whether to continue the run that this call has made in `output_dir`. If there is no run, one begins.
-            Budgets and settings such as `lr` may change; the model, the rows, the recipe, the seed, the list of rewards
-            and some other keys may not (docs/operating.md#resuming). A path inside a run chooses that one. A
-            checkpoint other than the newest is refused: give it as the `model` of a new run.
+            Budgets and settings such as `lr` may change, and `data` may have further rows. The model, the earlier
+            rows, the recipe, the seed, the list of rewards and some other keys may not (docs/operating.md#resuming). A
+            path inside a run chooses that one. A checkpoint other than the newest is refused: give it as the `model`
+            of a new run.
         config: Any keys of the configuration by their whole names, such as `{"eval.temperature": 0}`.
         args: A `GRPOConfig` of TRL. A field without a counterpart is refused, or reported as ignored.
         peft_config: A `LoraConfig` of peft, to train an adapter.
@@ -271,6 +273,7 @@ def _run(
         if match and (folder / FINGERPRINTS).exists():  # the run knows its reward: a command may have resumed it since
             match = match._replace(changed=[key for key in match.changed if key != CODE])
         if match and (done := already_done(settings, folder)):
+            match = match._replace(changed=[key for key in match.changed if key != ROWS])  # none was added
             require_result(match, done.partition("\n")[0])
             inputs.keep_lacking_functions()
             sys.stdout.write(f"{done}\n")
@@ -280,6 +283,7 @@ def _run(
         print_notes(notes)
         resume = folder if match else None
         start = Start(check_run(settings, resume, decided=not match), held.enter_context(placed(settings, resume)))
+        start.changes.extend(add_rows(settings, folder) if match else [])
         asked = match.before.output_dir if match and match.before else call.output_dir
         inputs.write(CALL.name, msgspec.json.encode(msgspec.structs.replace(call, output_dir=asked)))
         if match:  # a new run does this when it prepares its prompts
@@ -300,6 +304,11 @@ def _run(
                 vllm_server=vllm_server,
             )
         )
+    except RowsChangedError as error:
+        raise DataError(
+            f"resume=True, but the call has other rows in data than the run in {folder} began with: {error.cause}; "
+            "expected the same rows and any further ones, or resume=False or another output_dir for a new run"
+        ) from error
     except DataError:
         kept = kept and (folder / SPOOL).exists()
         raise

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import os
-import subprocess
 from functools import partial
 from pathlib import Path
 from typing import Protocol
@@ -20,42 +19,39 @@ from gvm_stream.broker.interpreter_settings import tune
 from gvm_stream.broker.peers.lobby import Lobby
 from gvm_stream.broker.resume.allowed_changes import SPOOL as SPOOL
 from gvm_stream.broker.resume.allowed_changes import (
+    changes_beyond_rows,
     check_resume,
-    fixed_changes,
     read_config,
     read_fingerprints,
-    require_same_rows,
 )
+from gvm_stream.broker.resume.more_data import add_rows
+from gvm_stream.broker.resume.preparation import run_preparation
 from gvm_stream.broker.service import serve
 from gvm_stream.broker.storage.spool import MemorySpool, Spool
 from gvm_stream.broker.storage.sqlite_spool import SqliteSpool
 from gvm_stream.common.files import write_atomically
-from gvm_stream.common.forks.client import fork_module
 from gvm_stream.common.processes import timeline
 from gvm_stream.common.processes.event_loop import run_process, set_on_signal
 from gvm_stream.common.processes.logs import PROGRESS_S
-from gvm_stream.common.processes.program import module_command
 from gvm_stream.common.processes.start_failures import report_working
-from gvm_stream.common.processes.system import PARENT
 from gvm_stream.config import Config
 from gvm_stream.config.credentials import require_no_secrets
 from gvm_stream.config.file import Resolved, written
 from gvm_stream.config.origins import Origins
 from gvm_stream.dependencies.own_version import own_version
-from gvm_stream.errors import ConfigError, DataError, GvmStreamError, ModelError, StreamError
+from gvm_stream.errors import ConfigError, DataError, GvmStreamError, StreamError
 from gvm_stream.methods import check_user_classes
 from gvm_stream.models.files import require_model
 from gvm_stream.stream.metrics import Metrics
 from gvm_stream.stream.metrics.health import Health
 from gvm_stream.stream.metrics.trackers import Log, Tracked, open_trackers
 from gvm_stream.stream.protocol.authentication import listening
-from gvm_stream.stream.protocol.local_address import located
+from gvm_stream.stream.protocol.local_address import has_allocator, located
 from gvm_stream.stream.protocol.membership import open_run, record_ending
 from gvm_stream.stream.protocol.messages import Status
 from gvm_stream.stream.protocol.shared_config import shared_config_of
 from gvm_stream.stream.protocol.sockets import bind_further, on_one_machine
 from gvm_stream.stream.report.trace import write_trace
-from gvm_stream.tasks.data.progress import relay_progress
 from gvm_stream.tasks.data.prompt_store import describe, load_prompt_set, samples_heldout, save_prompt_set
 from gvm_stream.tasks.data.prompts import PromptSet
 
@@ -86,10 +82,11 @@ async def allocate(
     folder = Path(config.run.dir)
     check_user_classes(config)
     if resume:
-        for change in await trio.to_thread.run_sync(check_resume, config, folder):
-            log.info("changed: %s", change)
+        changed = await trio.to_thread.run_sync(check_resume, config, folder)
         if not supervised:  # or else the supervisor has checked them, and a restart within its run keeps the rows
-            await trio.to_thread.run_sync(require_same_rows, config, folder)
+            changed += await trio.to_thread.run_sync(_add_rows_unless_running, config, folder)
+        for change in changed:
+            log.info("changed: %s", change)
     elif (folder / SPOOL).exists():
         raise ConfigError(
             f'run.dir = "{folder}" holds a run already: continue it with --resume, or choose another folder'
@@ -142,7 +139,7 @@ async def allocate(
                 )
                 # Written only after the broker has accepted it, so that a configuration that does not fit the run does
                 # not replace the one that does, and after the snapshot that no longer needs the one before.
-                if (changes := broker.dispatcher.take_changes()) is not None:
+                if (changes := broker.dispatcher.take_changes(snapshot=broker.needs_snapshot)) is not None:
                     await trio.to_thread.run_sync(spool.write, spool.prepare([changes]))
                 write_atomically(folder / "config.json", written(config, for_all_hosts=True))
                 fingerprints.save(folder)
@@ -191,6 +188,11 @@ async def allocate(
             if broker.failure:
                 raise StreamError(broker.failure)
         signals.cancel_scope.cancel()
+
+
+def _add_rows_unless_running(config: Config, folder: Path) -> list[str]:
+    """A second allocator of a run is about to be refused, and must leave the prompts of the first alone."""
+    return [] if has_allocator(folder) else add_rows(config, folder)
 
 
 def open_spool(config: Config, folder: Path) -> Spool:
@@ -262,18 +264,18 @@ async def stop_with_stdin(stop: trio.Event) -> None:
 
 
 def prepare(config: Config, folder: Path) -> PromptSet:
-    """Return the prompts of the run. A resumed run uses the prompts that it began with, without preparing them again,
+    """Return the prompts of the run. A resumed run uses those that it has stored, without preparing them again,
     unless the configuration of data, verifier or model has changed."""
     settings, out = folder / "allocator" / "config.json", folder / "prompts.msgpack"
     resumed = (folder / SPOOL).exists() and out.exists()
     begun = read_config(settings, folder) if resumed else None
-    if begun is None or fixed_changes(begun, config):
+    if begun is None or changes_beyond_rows(begun, config):
         sampled = not resumed or samples_heldout(out)
         old = {path: path.read_bytes() for path in (settings, out)} if begun else {}
         out.unlink(missing_ok=True)  # before `settings` is written, which says what the prompts were prepared from
         write_atomically(settings, written(config, for_all_hosts=True))
         try:
-            _run_preparation(settings, out)
+            run_preparation(settings, out)
         except GvmStreamError:  # the data may be gone, and these prompts all that is left of them
             for path, content in old.items():
                 write_atomically(path, content)
@@ -284,20 +286,3 @@ def prepare(config: Config, folder: Path) -> PromptSet:
     prompts = load_prompt_set(out)
     log.info("%s", describe(prompts, config.eval.prompts).replace("\n", "; "))
     return prompts
-
-
-def _run_preparation(settings: Path, out: Path) -> None:
-    """Prepare the prompts in a separate process, because that needs a tokenizer library, which the allocator does
-    not."""
-    module, arguments = "gvm_stream.tasks.data.prepare", [str(settings), str(out)]
-    reading, writing = os.pipe()
-    with open(reading, errors="replace") as errors:
-        with open(writing, "wb"):
-            fork = fork_module(module, arguments, (0, 1, writing), os.environ)
-            variables = os.environ | {PARENT: str(os.getpid())}
-            process = fork or subprocess.Popen([*module_command(module), *arguments], stderr=writing, env=variables)
-        said = relay_progress(errors, out.parent)
-    if status := process.wait():
-        lines = said.strip().splitlines() or [f"preparing the prompts ended with status {status}"]
-        error: type[GvmStreamError] = DataError if status == DataError.exit_status else ModelError
-        raise error(lines[-1])

@@ -12,6 +12,7 @@ from gvm_stream.broker.history.record import SUPERSEDED
 from gvm_stream.broker.peers.learner_side import LearnerSide
 from gvm_stream.broker.peers.producer_side import ProducerSide
 from gvm_stream.broker.peers.roster import Roster
+from gvm_stream.broker.resume.added_prompts import keep_shares, known_prompts
 from gvm_stream.broker.stopping.ending import Ending
 from gvm_stream.broker.stopping.stalls import Stalls
 from gvm_stream.broker.storage.spool import Saved
@@ -48,8 +49,12 @@ class BrokerParts:
         With an `identity`, processes of other runs are refused. Raise StreamError if `saved` does not fit this run."""
         self.config, self.run = config, run
         self.dispatcher = Dispatcher(config, prompts, metrics, durable=saved is not None)
+        self.needs_snapshot = saved is not None and known_prompts(prompts, saved) is not prompts
+        """True if prompts have been added. The first changes to store must then include a snapshot."""
         if saved is not None:
             self.dispatcher.restore(saved, prompts, before or config)
+        if self.needs_snapshot or (before and before.data.train_sets != config.data.train_sets):
+            keep_shares(self.dispatcher.state, prompts)
         self.dispatcher.read_reward_code(reward_code)
         if (step := self.dispatcher.state.record.superseded) >= 0:
             log.warning(SUPERSEDED.format(step))

@@ -62,7 +62,7 @@ class RunData:
         self._decider: DecisionRecorder | DecisionReplay | None = None
         cost = config.allocation.prompt_token_cost
         costs = None if prompt_tokens is None else [cost * tokens for tokens in prompt_tokens]
-        add_training_sets(self.allocator, config.data, list(train), costs)
+        add_training_sets(self.allocator, config.data, list(train), costs, prompts.unnamed_set if prompts else "")
         self.evaluation = Evaluation(
             heldout, self.allocator.account, config.allocation.max_attempts, config.eval_sampling.max_tokens
         )

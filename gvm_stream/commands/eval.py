@@ -49,9 +49,10 @@ from gvm_stream.sample import SampleKind
 from gvm_stream.stream.protocol.image_client import with_local_images
 from gvm_stream.stream.report.diagnosis import lost_rewards
 from gvm_stream.stream.report.heldout_scores import choose_measure
+from gvm_stream.tasks.data.added_rows import held_out_as_stored
 from gvm_stream.tasks.data.judged_groups import grouped_parts
-from gvm_stream.tasks.data.prompt_store import left_out, samples_heldout
-from gvm_stream.tasks.data.prompts import Prompt, measured
+from gvm_stream.tasks.data.prompt_store import left_out, load_prompt_set, samples_heldout
+from gvm_stream.tasks.data.prompts import Prompt, PromptSet, measured
 from gvm_stream.tasks.environments.tools.check import check_tools
 from gvm_stream.tasks.environments.tools.functions import data_with_tools
 from gvm_stream.verify.outages import scoring
@@ -77,6 +78,14 @@ def evaluate(config: Config, checkpoint: Path | None, *, as_json: bool, source: 
         environment.prepare(config.model.source)  # before transformers is imported
     with as_whole_model(config, checkpoint) as whole, TemporaryDirectory(prefix="gvm-stream-") as scratch:
         return _evaluate(whole, config, checkpoint, folder, Path(scratch), as_json=as_json)
+
+
+def _without_added_rows(prompts: PromptSet, config: Config, folder: Path) -> PromptSet:
+    """Return prompts whose held-out share is that of the run in `folder`, although rows were added to its data."""
+    with suppress(DataError):  # the run has no prompts here
+        if config.data.holds_out_share and (stored := load_prompt_set(folder / "prompts.msgpack")).earlier_sizes:
+            return replace(prompts, heldout=held_out_as_stored(stored, prompts, config.data))
+    return prompts
 
 
 def _evaluate(
@@ -106,6 +115,7 @@ def _evaluate(
         config = replace(config, run=replace(config.run, dir=str(folder if stored else scratch)))
     else:
         prompts = prepare_prompts(data_with_tools(config), tokenizer, end_tokens=end_tokens, verifier=config.verifier)
+        prompts = _without_added_rows(prompts, config, folder) if folder else prompts
     if not prompts.heldout:
         key = "environment.heldout_args" if config.environment.id else "data.heldout"
         raise DataError(

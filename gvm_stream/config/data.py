@@ -188,6 +188,11 @@ class DataSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
         ]
 
     @property
+    def holds_out_share(self) -> bool:
+        """Whether the held-out prompts, if there are any, are split off the training rows."""
+        return not prompt_sources(self, "heldout")
+
+    @property
     def placeholders(self) -> list[str]:
         return PLACEHOLDER.findall(self.prompt_template)
 

@@ -22,13 +22,14 @@ from gvm_stream.broker.resume.allowed_changes import (
     committed_batches,
     done_notice,
     fixed_changes,
+    has_budget_left,
     read_config,
     recovery_advice,
-    require_same_rows,
     require_same_run,
     resume_notices,
     unfinished_notice,
 )
+from gvm_stream.broker.resume.more_data import add_rows, more_data, require_comparable_rows
 from gvm_stream.common.files import numbered_folders, require_access, write_atomically
 from gvm_stream.common.processes import timeline
 from gvm_stream.common.user_code import require_variables, with_secrets
@@ -43,7 +44,7 @@ from gvm_stream.config.sources import reward_models
 from gvm_stream.config.stream import AUTO
 from gvm_stream.config.verifier import service_token
 from gvm_stream.config.wording import COMMAND_LINE, Wording
-from gvm_stream.errors import DataError, StreamError, plain
+from gvm_stream.errors import ConfigError, DataError, StreamError, plain
 from gvm_stream.forks.run_imports import server_for
 from gvm_stream.learner.checkpoints.retention import limit_is_given, retention_notice
 from gvm_stream.methods import models_of
@@ -106,6 +107,7 @@ def run(
         folder = resume or stack.enter_context(new_folder(Path(config.run.dir)))
         config = msgspec.structs.replace(config, run=msgspec.structs.replace(config.run, dir=str(folder)))
         start = Start(changes, stack.enter_context(placed(config, resume)))
+        start.changes.extend(add_rows(config, resume) if resume else [])
         sys.stdout.write(notice)
         return supervise(config, start, resume=resume, plain=plain, embedded=embedded, extra=extra, origins=origins)
 
@@ -128,11 +130,20 @@ def _fork_server(config: Config) -> AbstractContextManager[str]:
 
 def already_done(config: Config, folder: Path) -> str:
     """Return a sentence that says so if the run in `folder` has done all that `config` asks for, else an empty string.
-    Raise ConfigError if `config` is that of another run, or if the result is that of another reward."""
+    Raise ConfigError if `config` is that of another run, or if the result is that of another reward or of fewer
+    rows."""
     require_access(folder, write=True)
     require_same_run(config, folder)
-    require_same_rows(config, folder)
-    return done_notice(config, folder)
+    require_comparable_rows(config, folder)
+    if not (done := done_notice(config, folder)) or not ((more := more_data(config, folder)) and more.added):
+        return done
+    size = len(more.prompts.train)
+    if has_budget_left(config, folder, size / (size - more.added)):
+        return ""
+    raise ConfigError(
+        f"{done.splitlines()[0]}, but the data have {more.added} more training prompts; expected a larger budget to "
+        "continue with them"
+    )
 
 
 def check_run(config: Config, resume: Path | None, *, decided: bool = False) -> list[str]:

@@ -40,7 +40,7 @@ def test_a_run_that_continues_keeps_its_prompts_unless_it_is_told_of_others(tmp_
     (run / SPOOL).touch()
     rows.write_text("".join(rows.read_text().splitlines(keepends=True)[:10]))
     assert prepare(config, run) == prompts
-    other = msgspec.structs.replace(config, data=msgspec.structs.replace(config.data, max_prompt_tokens=100))
+    other = msgspec.structs.replace(config, data=msgspec.structs.replace(config.data, duplicates="keep"))
     assert len(prepare(other, run).train) == 10
 
 

@@ -24,6 +24,11 @@ class WeightedPromptSampler:
         self._due = np.concatenate([self._due, (window + self._random(count)) / frequency])
         self.frequencies = np.concatenate([self.frequencies, np.full(count, frequency)])
 
+    def set_frequencies(self, frequencies: Floats) -> None:
+        """Change all frequencies. Each prompt is then due within one of its new windows from now."""
+        phase = (self._due - self._now) * self.frequencies % 1
+        self._due, self.frequencies = self._now + phase / frequencies, frequencies
+
     def coming(self, usable: Ints, count: int) -> Ints:
         """Return the `count` prompts among `usable` that are due first, or all if there are fewer."""
         due = self._due[usable]

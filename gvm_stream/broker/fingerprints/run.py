@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
+import xxhash
 
 from gvm_stream.broker.fingerprints.fingerprint import CODE, Fingerprint, checksum_of, file_checksum
 from gvm_stream.broker.fingerprints.sources import plain_checksum, source_fingerprint
@@ -20,6 +21,13 @@ from gvm_stream.config.verifier import functions_of
 FINGERPRINTS = Path("allocator") / "fingerprints.json"
 OF_PARTS, OF_ROWS = "parts:", "rows:"
 """Prefixes of a `reward_code` that covers more than source files, and of one that marks corrected rows."""
+
+
+class NextPrompts(msgspec.Struct, frozen=True):
+    """The values that `prompts` and `data` of `RunFingerprints` have once prompts with added rows are stored."""
+
+    prompts: str
+    data: dict[str, str]
 
 
 class RunFingerprints(msgspec.Struct, frozen=True):
@@ -36,6 +44,7 @@ class RunFingerprints(msgspec.Struct, frozen=True):
     """Checksums that the data files had when these prompts were prepared, by key."""
     models: dict[str, str] = {}
     """`model_checksums` when the run began; empty if an earlier release began it."""
+    next: NextPrompts | None = None
 
     def save(self, folder: Path) -> None:
         write_atomically(folder / FINGERPRINTS, msgspec.json.encode(self, order="deterministic"))
@@ -73,8 +82,20 @@ def fingerprints_of(config: Config, folder: Path) -> RunFingerprints:
     plain = plain_checksum(paths)
     of_parts = OF_PARTS + checksum_of(sorted(reward.parts.values())) + reward.key_id()
     code = plain if reward.parts in ({}, {CODE: plain}) else of_parts
-    data = {key: file_checksum(Path(path)) for key, path in _data_paths(config).items() if os.path.exists(path)}
-    return RunFingerprints(code, plain, reward, file_checksum(folder / "prompts.msgpack"), data)
+    return RunFingerprints(code, plain, reward, file_checksum(folder / "prompts.msgpack"), data_checksums(config))
+
+
+def data_checksums(config: Config) -> dict[str, str]:
+    return {key: file_checksum(Path(path)) for key, path in _data_paths(config).items() if os.path.exists(path)}
+
+
+def expect_prompts(config: Config, folder: Path, prompts: bytes, data: dict[str, str]) -> None:
+    """Note that the prepared prompts are about to get this content, from files with the checksums `data`. So they are
+    not taken for corrected ones, whenever the process is killed."""
+    if (folder / FINGERPRINTS).exists():
+        before = _stored(folder, fingerprints_of(config, folder))
+        kept = {key: checksum for key, checksum in before.data.items() if key in _data_paths(config)}
+        msgspec.structs.replace(before, next=NextPrompts(xxhash.xxh3_64_hexdigest(prompts), kept | data)).save(folder)
 
 
 def compare_with_run(config: Config, folder: Path) -> RunChanges:
@@ -110,7 +131,16 @@ def changed_data_files(config: Config, folder: Path) -> dict[str, str]:
     if now.prompts != before.prompts:  # they were deleted, to be prepared again
         return {}
     paths = _data_paths(config)
-    return {key: paths[key] for key, checksum in now.data.items() if before.data.get(key, checksum) != checksum}
+    changed = {key: paths[key] for key, checksum in now.data.items() if before.data.get(key, checksum) != checksum}
+    if before.data.keys() - paths.keys():  # a set of training rows is left out, or has another name
+        changed |= {key: path for key, path in paths.items() if key.startswith("data.train")}
+    return changed
+
+
+def unknown_data_files(config: Config, folder: Path) -> dict[str, str]:
+    """Return the same for the files that may have changed, and of which an earlier release has kept no checksum."""
+    unknown = _unknown_data(config, folder, _stored(folder, fingerprints_of(config, folder)).data)
+    return {key: path for key, path in unknown.items() if os.path.exists(path)}
 
 
 def stored_models(folder: Path) -> dict[str, str]:
@@ -127,6 +157,8 @@ def _read(folder: Path) -> RunFingerprints | None:
 
 def _stored(folder: Path, now: RunFingerprints) -> RunFingerprints:
     if stored := _read(folder):
+        if stored.next and stored.next.prompts == now.prompts:
+            return msgspec.structs.replace(stored, prompts=now.prompts, data=stored.next.data, next=None)
         return stored
     # A run of an earlier release has the plain checksum in its journal, and in its report if it has written one.
     plain = now.plain
@@ -146,11 +178,15 @@ def _data_paths(config: Config) -> dict[str, str]:
 
 def _data_warnings(config: Config, folder: Path, before: dict[str, str]) -> Iterator[str]:
     kept = "the run keeps its stored rows, so begin a new run to train on others"
-    for key, path in _data_paths(config).items():
-        if key not in before and not _is_older(Path(path), folder / "prompts.msgpack"):
-            yield f'cannot tell whether {key} = "{path}" has changed; {kept}'
+    for key, path in _unknown_data(config, folder, before).items():
+        yield f'cannot tell whether {key} = "{path}" has changed; {kept}'
     if config.data.images:
         yield "cannot tell whether image files that the rows name have changed; the run keeps its stored images"
+
+
+def _unknown_data(config: Config, folder: Path, before: dict[str, str]) -> dict[str, str]:
+    paths, prompts = _data_paths(config).items(), folder / "prompts.msgpack"
+    return {key: path for key, path in paths if key not in before and not _is_older(Path(path), prompts)}
 
 
 def _is_older(file: Path, other: Path) -> bool:

@@ -95,4 +95,4 @@ class CategoryShares:
 
     def _names(self, prompt: PromptId, labels: tuple[str | None, ...]) -> list[str]:
         names = [f"{column}: {label}" for column, label in zip(self._columns, labels, strict=False) if label]
-        return [*names, f"set {name}"] if (name := set_of(prompt)) else names
+        return [*names, f"set {name}"] if (name := set_of(prompt) or self._prompts.unnamed_set) else names

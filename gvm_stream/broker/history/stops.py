@@ -16,6 +16,9 @@ class LastStops:
         self._numbers = {"": 0}
         self._of_prompt = np.zeros(prompts, np.int32)
 
+    def grow(self, count: int) -> None:
+        self._of_prompt = np.pad(self._of_prompt, (0, count))
+
     def observe(self, prompt: int, reason: str) -> None:
         self._of_prompt[prompt] = self._numbers.setdefault(reason, len(self._numbers))
 

@@ -17,7 +17,6 @@ from gvm_stream.broker.evaluation.comparability import reward_settings
 from gvm_stream.broker.fingerprints.run import (
     RunChanges,
     RunFingerprints,
-    changed_data_files,
     compare_with_run,
     fingerprints_of,
 )
@@ -71,6 +70,8 @@ FIXED = (
 )
 """Keys, and key prefixes, whose values a run keeps from its beginning to its end. The prompts, the meaning of the
 rewards and the content of the checkpoints depend on them. All other values may be changed when a run is resumed."""
+GROWING = ("data.train", "data.train_sets", "data.max_prompt_tokens")
+"""Those of these keys that may change all the same, if that only adds rows (`more_data.py`)."""
 
 
 def read_config(path: Path, run: Path | None = None) -> Config | None:
@@ -96,6 +97,17 @@ def changes(before: Config, now: Config) -> dict[str, str]:
 def fixed_changes(before: Config, now: Config) -> dict[str, str]:
     """Return those of the `changes` that a run cannot continue with."""
     return {key: text for key, text in changes(before, now).items() if key.startswith(FIXED)}
+
+
+def changes_beyond_rows(before: Config, now: Config) -> dict[str, str]:
+    """Return the `fixed_changes` that are more than a way to add rows."""
+    old, new = before.data, now.data
+    same_sets = all(
+        name in new.train_sets and msgspec.structs.replace(new.train_sets[name], path=one.path, share=one.share) == one
+        for name, one in old.train_sets.items()
+    )
+    grows = same_sets and new.max_prompt_tokens >= old.max_prompt_tokens and (old.train or old.train_sets)
+    return {key: text for key, text in fixed_changes(before, now).items() if not (grows and key in GROWING)}
 
 
 def nothing_left(config: Config, folder: Path) -> str:
@@ -143,6 +155,15 @@ def done_notice(config: Config, folder: Path) -> str:
     )
 
 
+def has_budget_left(config: Config, folder: Path, growth: float) -> bool:
+    """Return whether a run that has ended goes on once its training prompts are `growth` times as many."""
+    committed = committed_batches(folder)
+    if committed >= config.run.steps or not (report := _finished(folder, committed)):
+        return False
+    spent = Spent.of_report(report)
+    return not spent._replace(epochs=spent.epochs / growth).reached(config.run)
+
+
 def resume_notices(config: Config, folder: Path) -> list[str]:
     """Return the lines that announce a resume, with what has become of the reward and the data."""
     if (kept := batches_in(folder / SPOOL)) is None:
@@ -181,21 +202,12 @@ def unfinished_notice(folder: Path, way: str) -> str:
 def require_same_run(config: Config, folder: Path) -> None:
     """Raise ConfigError if a run has begun in `folder` with other data, another model or another reward."""
     before = read_config(folder / "config.json")
-    if before and batches_in(folder / SPOOL) is not None and (fixed := fixed_changes(before, config)):
+    refused = changes_beyond_rows if (folder / "prompts.msgpack").exists() else fixed_changes
+    if before and batches_in(folder / SPOOL) is not None and (fixed := refused(before, config)):
         other_model = any(key.startswith("model.") for key in fixed)
         again = _new_run(config, folder, [] if other_model else checkpoint_folders(folder / "checkpoints"))
         keys = " ".join(f"--{key}=..." for key in fixed)
         raise ConfigError(f"a run cannot be resumed with {' and '.join(fixed.values())}; {again} {keys}")
-
-
-def require_same_rows(config: Config, folder: Path) -> None:
-    """Raise ConfigError if a data file has changed, since the run in `folder` would go on with the old rows."""
-    if batches_in(folder / SPOOL) is not None and (changed := changed_data_files(config, folder)):
-        files = " and ".join(f'{key} = "{path}"' for key, path in changed.items())
-        again = _new_run(config, folder, checkpoint_folders(folder / "checkpoints"))
-        raise ConfigError(
-            f"the rows of {files} have changed since the run in {folder} began; restore them to resume it, or {again}"
-        )
 
 
 def check_resume(config: Config, folder: Path, *, with_learner: bool = False) -> list[str]:
@@ -289,7 +301,7 @@ def recovery_advice(
 ) -> str:
     """Return how to continue after a run has failed. A resume is advised only if a trial of it works, and if the
     failure was not itself that of a resume, `resumed_after` so many batches, which got no further."""
-    new_run = _new_run(config, folder, checkpoint_folders(folder / "checkpoints"))
+    new_run = new_run_advice(config, folder)
     try:
         check_resume(config, folder, with_learner=True)
         _try_state(folder)
@@ -312,6 +324,10 @@ def _try_state(folder: Path) -> None:
     if config and prepared.exists():
         prompts = load_prompt_set(prepared)
         restore(initial_state(config, prompts), saved, prompts)
+
+
+def new_run_advice(config: Config, folder: Path) -> str:
+    return _new_run(config, folder, checkpoint_folders(folder / "checkpoints"))
 
 
 def _new_run(config: Config, folder: Path, checkpoints: list[tuple[int, Path]]) -> str:

@@ -2,26 +2,22 @@
 
 from __future__ import annotations
 
-import dataclasses
 import logging
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
 from typing import Any, TypeVar
 
 import msgspec
-import numpy as np
 
-from gvm_stream.allocator.estimates.features import Features
-from gvm_stream.broker.costs.prefixes import unshared_tokens
 from gvm_stream.broker.migrate.journal import as_written, decode_old_entry, revision_of
 from gvm_stream.broker.migrate.replay_check import confirmed_entries
 from gvm_stream.broker.migrate.stored_batches import StoredBatch, StoredGroup, follow_batches
+from gvm_stream.broker.resume.added_prompts import add_prompts, describe_prompts, known_prompts
 from gvm_stream.broker.run_state import RunState
 from gvm_stream.broker.storage.journal import REVISION, decode_entry, is_old
 from gvm_stream.broker.storage.spool import Saved
 from gvm_stream.config import Config
 from gvm_stream.errors import StreamError
-from gvm_stream.tasks.data.features import features_of
 from gvm_stream.tasks.data.prompts import PromptSet, measured
 
 log = logging.getLogger(__name__)
@@ -31,7 +27,12 @@ T = TypeVar("T")
 
 def restore(state: RunState, saved: Saved, prompts: PromptSet) -> int:
     """Do the same as `recover` with all that a spool has. An old journal is replayed as far as the stored batches
-    confirm it, and goes on from them."""
+    confirm it, and goes on from them. Prompts that the spool does not know yet are added."""
+    if (known := known_prompts(prompts, saved)) is not prompts:
+        revision = restore(earlier := initial_state(state.config, known), saved, known)
+        add_prompts(earlier, prompts)
+        state.continue_from(earlier)
+        return revision
     if not is_old(saved.snapshot, saved.journal):
         return recover(state, saved.snapshot, saved.journal)
     batches = {step: _decoded(one, StoredBatch, f"batch {step}").groups for step, one in saved.batches.items()}
@@ -97,18 +98,5 @@ def initial_state(config: Config, prompts: PromptSet) -> RunState:
     lengths = (len(prompt.tokens) // 4 for prompt in prompts.train)
     heldout = [prompt.id for prompt in measured(prompts, config.eval.prompts)]
     state = RunState(config, (prompt.id for prompt in prompts.train), heldout, lengths, prompts)
-    unshared = unshared_tokens(prompts.train, config.allocation.prompts_per_step)
-    state.allocator.set_prompt_tokens([prompt.id for prompt in prompts.train], unshared)
-    if state.allocator.settings.learns:
-        for ids, features in features_of(prompts, config.data):
-            state.allocator.describe(ids, _each_image_once(features) if config.data.images else features)
+    describe_prompts(state, prompts)
     return state
-
-
-def _each_image_once(features: Features) -> Features:
-    """Count an image as one token, but in the length. Hundreds of equal ids would drown the text in the prior."""
-    if features.tokens is None:
-        return features
-    prompts = [np.asarray(tokens) for tokens in features.tokens]
-    once = [np.concatenate([np.unique(tokens[tokens < 0]), tokens[tokens >= 0]]) for tokens in prompts]
-    return dataclasses.replace(features, tokens=once, length=[len(tokens) for tokens in prompts])

@@ -16,7 +16,7 @@ from functools import partial
 import xxhash
 
 from gvm_stream.config import DataSection
-from gvm_stream.tasks.data.prompts import Prompt
+from gvm_stream.tasks.data.prompts import Prompt, PromptSet
 from gvm_stream.verify.reward.columns import ROW
 
 FEW_PROMPTS = 16
@@ -49,9 +49,7 @@ def heldout_share(sets: Sequence[Collection[Prompt]], data: DataSection) -> set[
     """Return the ids of the prompts that `data.heldout_share` holds out. No training set gives up all of its own.
     Prompts with the same images, or else the same question, follow the one of them whose task sorts first."""
     every = [prompt for prompts in sets for prompt in prompts]
-    identities = _identities(every, data)
-    if data.images and _by_prompts(data):
-        identities.insert(0, partial(_images_or, identities[0]))
+    identities = _identities_for_share(every, data)
     for identity in identities:
         first: dict[str, str] = {}
         same = {prompt.id: identity(prompt) for prompt in every}
@@ -75,6 +73,16 @@ def heldout_twins(train: Collection[Prompt], heldout: Sequence[Prompt], data: Da
     return {}
 
 
+def later_twins(added: Collection[Prompt], run: PromptSet, data: DataSection) -> dict[str, str]:
+    """Do as `heldout_twins` for prompts that are added to those of a `run`. Tasks are told apart in the coarsest way
+    in which most of its held-out prompts are not trained on, which is that of its own split."""
+    for task in (_identities_for_share if data.holds_out_share else _identities)(run.train, data):
+        held = {task(prompt): prompt.id for prompt in run.heldout}
+        if 2 * len(held.keys() & map(task, run.train)) < len(held):
+            break
+    return {prompt.id: twin for prompt in added if (twin := held.get(task(prompt)))}
+
+
 def count_trained_on(train: Sequence[Prompt], heldout: Sequence[Prompt], data: DataSection) -> int:
     """Return the number of held-out prompts whose task is trained on."""
     task = _identities(train, data)[0]
@@ -90,6 +98,11 @@ def _identities(train: Collection[Prompt], data: DataSection) -> list[Callable[[
         return exact
     questions = len(set(map(_question, train)))
     return [_question, *exact] if questions > FEW_PROMPTS or questions == len({one.text for one in train}) else exact
+
+
+def _identities_for_share(train: Collection[Prompt], data: DataSection) -> list[Callable[[Prompt], str]]:
+    identities = _identities(train, data)
+    return [partial(_images_or, identities[0]), *identities] if data.images and _by_prompts(data) else identities
 
 
 def _by_prompts(data: DataSection) -> bool:

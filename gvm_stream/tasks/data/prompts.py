@@ -15,7 +15,7 @@ from gvm_stream.allocator.types import PromptId
 class Prompt(msgspec.Struct, frozen=True, kw_only=True):
     id: PromptId
     """`train-ROW` or `heldout-ROW`, where ROW is the `RawRow.number` of the row. If there are several sets of prompts,
-    the name of the set stands before the row."""
+    the name of the set stands before the row. If the id of an added row is taken, it gets a suffix such as `.1`."""
     text: str
     """The prompt as readable text, before the chat template is applied. An image is `[image PATH]`, with its path in
     the run directory, so equal texts have equal images."""
@@ -72,6 +72,10 @@ class PromptSet(msgspec.Struct, frozen=True, kw_only=True):
     """Number of rows with images in a run without `data.images`."""
     trained_on: int = 0
     """Number of held-out prompts that are training prompts too."""
+    earlier_sizes: tuple[int, ...] = ()
+    """Number of training prompts before each resume that has added some. Those are at the end of `train`."""
+    unnamed_set: str = ""
+    """The set that the prompts without a set in their id belong to, if `data.train` has become one of several."""
 
 
 def label(split: str, name: str) -> str:
