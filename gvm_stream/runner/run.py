@@ -22,13 +22,14 @@ from gvm_stream.broker.resume.allowed_changes import (
     committed_batches,
     done_notice,
     fixed_changes,
+    has_budget_left,
     read_config,
     recovery_advice,
-    require_same_rows,
     require_same_run,
     resume_notices,
     unfinished_notice,
 )
+from gvm_stream.broker.resume.more_data import add_rows, more_data, require_comparable_rows
 from gvm_stream.common.files import numbered_folders, require_access, write_atomically
 from gvm_stream.common.processes import timeline
 from gvm_stream.common.user_code import require_variables, with_secrets
@@ -43,7 +44,7 @@ from gvm_stream.config.sources import reward_models
 from gvm_stream.config.stream import AUTO
 from gvm_stream.config.verifier import service_token
 from gvm_stream.config.wording import COMMAND_LINE, Wording
-from gvm_stream.errors import DataError, StreamError, plain
+from gvm_stream.errors import ConfigError, DataError, StreamError, plain
 from gvm_stream.forks.run_imports import server_for
 from gvm_stream.learner.checkpoints.retention import limit_is_given, retention_notice
 from gvm_stream.methods import models_of
@@ -59,6 +60,7 @@ from gvm_stream.runner.gpus.placement import (
     visible_gpus,
 )
 from gvm_stream.runner.gpus.reservations import reserved
+from gvm_stream.runner.own_models import delete_left_copies, keep_models, origin_of, with_kept_models
 from gvm_stream.runner.preflight import preflight
 from gvm_stream.runner.run_folder import NO_RUN, new_folder, resumed_folder
 from gvm_stream.runner.supervisor import Supervisor
@@ -93,6 +95,7 @@ def run(
     """Run all processes in `run.dir`, or continue the run in `resume`. Return the exit status: 0 if the run finished,
     130 if it was interrupted. Raise GvmStreamError if it failed, or if it cannot continue as `config` says; nothing has
     changed in `resume` then. A second signal ends this process, or only the run if it is `embedded` in a program."""
+    config = with_kept_models(config, resume) if resume else config
     with ExitStack() as stack:
         if resume and (done := already_done(config, stack.enter_context(resumed_folder(resume)))):
             sys.stdout.write(f"{done}\n")
@@ -104,6 +107,7 @@ def run(
         folder = resume or stack.enter_context(new_folder(Path(config.run.dir)))
         config = msgspec.structs.replace(config, run=msgspec.structs.replace(config.run, dir=str(folder)))
         start = Start(changes, stack.enter_context(placed(config, resume)))
+        start.changes.extend(add_rows(config, resume) if resume else [])
         sys.stdout.write(notice)
         return supervise(config, start, resume=resume, plain=plain, embedded=embedded, extra=extra, origins=origins)
 
@@ -112,7 +116,8 @@ def _unfinished_run(config: Config) -> str:
     """Return a notice about the newest unfinished run that could continue with `config`, or an empty string."""
     for folder in reversed(numbered_folders(Path(config.run.dir))):
         before = None if has_allocator(folder) else read_config(folder / "config.json")
-        same = before and before.run.recipe == config.run.recipe and not fixed_changes(before, config)
+        now = with_kept_models(config, folder)
+        same = before and before.run.recipe == now.run.recipe and not fixed_changes(before, now)
         with suppress(StreamError, OSError):
             if same and (notice := unfinished_notice(folder, f"`{COMMAND_LINE.resume(folder)}`")):
                 return notice
@@ -125,11 +130,20 @@ def _fork_server(config: Config) -> AbstractContextManager[str]:
 
 def already_done(config: Config, folder: Path) -> str:
     """Return a sentence that says so if the run in `folder` has done all that `config` asks for, else an empty string.
-    Raise ConfigError if `config` is that of another run, or if the result is that of another reward."""
+    Raise ConfigError if `config` is that of another run, or if the result is that of another reward or of fewer
+    rows."""
     require_access(folder, write=True)
     require_same_run(config, folder)
-    require_same_rows(config, folder)
-    return done_notice(config, folder)
+    require_comparable_rows(config, folder)
+    if not (done := done_notice(config, folder)) or not ((more := more_data(config, folder)) and more.added):
+        return done
+    size = len(more.prompts.train)
+    if has_budget_left(config, folder, size / (size - more.added)):
+        return ""
+    raise ConfigError(
+        f"{done.splitlines()[0]}, but the data have {more.added} more training prompts; expected a larger budget to "
+        "continue with them"
+    )
 
 
 def check_run(config: Config, resume: Path | None, *, decided: bool = False) -> list[str]:
@@ -196,6 +210,9 @@ def supervise(
     changes, placements = start
     folder = Path(config.run.dir)
     resumed_after = committed_batches(folder) if resume else None
+    if not resume:
+        delete_left_copies(config)
+    given, config = config.model.path, keep_models(config)
     # On a resume, this file becomes config.json only after the allocator has checked that the run can continue with it.
     settings = folder / ("resumed.json" if resume else "config.json")
     write_atomically(settings, written(config))
@@ -210,6 +227,8 @@ def supervise(
     ):
         for line in resume_notices(config, folder) if resume else _forecast(config, placements):
             progress.note(line)
+        if config.model.path != given:
+            progress.note(f"the run has its own copy of the model {origin_of(config.model.path).path}")
         for change in changes:
             progress.note(f"changed: {change}")
         if notice := retention_notice(config, given=limit_is_given(origins)):

@@ -573,6 +573,17 @@ def test_runs_from_python_with_their_own_copies_of_the_same_rows_are_comparable(
         assert ("other held-out prompts" not in " ".join(capsys.readouterr().out.split())) == comparable
 
 
+def test_a_run_from_python_stays_comparable_when_it_is_resumed_by_a_relative_path(tmp_path: Path, printed) -> None:
+    def run(name: str, keys: dict[str, Any]) -> Path:
+        return run_in(tmp_path / name, keys={"verifier.functions": {f"{tmp_path}/{name}/inputs/r.py:f": 1}} | keys)
+
+    resumed = run("b", GRPO)
+    report = json.loads((resumed / "report.json").read_text())
+    report["config"]["run"]["dir"] = "b"
+    (resumed / "report.json").write_text(json.dumps(report))
+    assert "not comparable" not in printed(run("a", {}), resumed).lower()
+
+
 def test_first_rows_against_a_sample_of_held_out_prompts_get_a_note(tmp_path: Path, compared: Compare) -> None:
     sampled = [{"reason": "not_evaluated", "split": "heldout", "rows": 100, "text": ""}]
     older, newer = run_in(tmp_path / "older", heldout_sampled=False), run_in(tmp_path / "newer", left_out=sampled)
