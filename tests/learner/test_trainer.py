@@ -438,8 +438,8 @@ def test_mini_batches_have_the_gradient_of_the_batch_as_their_mean(aggregate: st
             group(i, rollout(model, 2 * i, [4 + i] * (i + 1), 1.0), rollout(model, 2 * i + 1, [9], 0.0))
             for i in range(3)
         ]
-        settings = msgspec.convert(
-            {"aggregate": aggregate, "mini_batches": mini_batches, "lr": 1e-12, "max_grad_norm": 1e9}, LearnerSection
+        settings = plain_settings(
+            LearnerSection, aggregate=aggregate, mini_batches=mini_batches, lr=1e-12, max_grad_norm=1e9
         )
         trainer = Trainer(make_config(settings), model)
         sums: dict[str, Tensor] = {}

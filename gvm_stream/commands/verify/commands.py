@@ -130,6 +130,7 @@ def _given(keys: Mapping[str, object]) -> list[str]:
 def _judge(config: Config, items: Sequence[VerifyItem]) -> list[Verdict]:
     from msgspec.structs import replace
 
+    from gvm_stream.common.user_code import require_variables
     from gvm_stream.config.verifier import MODEL_KINDS, used_kinds
     from gvm_stream.verify.blocking import BlockingVerifier
     from gvm_stream.verify.parts.conversation import with_additions
@@ -137,6 +138,7 @@ def _judge(config: Config, items: Sequence[VerifyItem]) -> list[Verdict]:
     if MODEL_KINDS.intersection(used_kinds(config.verifier)):
         system, kwargs = config.data.system, config.data.chat_template_kwargs
         items = [replace(item, columns=with_additions(item.columns, system, kwargs)) for item in items]
+    require_variables(config.verifier)
     with BlockingVerifier(config.verifier) as verifier:
         return verifier.verify(items)
 
@@ -228,6 +230,8 @@ def _one(options: argparse.Namespace, overrides: list[str]) -> int:
         sys.stdout.write(msgspec.json.encode(verdict).decode() + "\n")
     elif isinstance(verdict, VerdictUnscorable):
         sys.stdout.write(f"unscorable     {verdict.reason}\n")
+        if verdict.raised:
+            sys.stdout.write("in a run       a failure, if the reward works for other responses\n")
     else:
         texts = (("extracted", verdict.extracted), ("compared with", verdict.expected), ("rule", verdict.rule))
         sys.stdout.write(f"reward         {verdict.reward:g}\n")
