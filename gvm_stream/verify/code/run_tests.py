@@ -20,7 +20,14 @@ from gvm_stream.verify.code.extract import extract_program
 from gvm_stream.verify.code.gold import CodeGold, read_tests
 from gvm_stream.verify.code.jail import runner
 from gvm_stream.verify.code.jail_process import SHOWN, SandboxError
-from gvm_stream.verify.code.sandbox import ProgramExit, Sandbox, common_imports, library_imports, open_sandbox
+from gvm_stream.verify.code.sandbox import (
+    BridgeTimeoutError,
+    ProgramExit,
+    Sandbox,
+    common_imports,
+    library_imports,
+    open_sandbox,
+)
 from gvm_stream.verify.code.suite import read_suite
 from gvm_stream.verify.code.syntax import Definition, Import, bound_names, is_stub, starter_statements
 from gvm_stream.verify.verdict import Verdict, VerdictScored, VerdictUnscorable
@@ -68,6 +75,8 @@ def verify_code(gold: str, response: str, settings: CodeSection) -> Verdict:
                 return VerdictScored(0.0, program[:SHOWN], expected[:SHOWN], f"code: {failure}")
             if problem := task.problem(sandbox):  # not every gold answer has been through the check of the data
                 return VerdictUnscorable(f"unreadable gold: {problem}", "unreadable_gold")
+    except BridgeTimeoutError as error:
+        return VerdictUnscorable(str(error), "timeout")
     except (OSError, SandboxError) as error:
         return VerdictUnscorable(f"sandbox failed: {error}", "sandbox")
     count = len(task.gold.tests or task.gold.calls)
@@ -142,12 +151,18 @@ class JudgeTask:
         # Without a stub the entry is missing, for which a program would fail before its tests.
         entry = self.gold.entry.partition("(")[0].partition(".")[0]
         empty = self._empty or f"globals().setdefault({entry!r}, globals()['__builtins__'].get({entry!r}))"
-        if not self.run(empty, sandbox)[0]:
+        if self._passes(empty, sandbox):
             return EMPTY_PASSES
         names = [entry, *self.names.difference(dir(builtins), ["__file__"])]
-        if any(self.run(HOLLOW.format(truth=truth, names=names), sandbox)[0] for truth in (False, True)):
+        if not all(self._passes(HOLLOW.format(truth=truth, names=names), sandbox) for truth in (False, True)):
             return ""
         return "the tests pass whatever the program's functions return"
+
+    def _passes(self, program: str, sandbox: Sandbox) -> bool:
+        try:
+            return not self.run(program, sandbox)[0]
+        except BridgeTimeoutError:  # tests may follow the attributes of a hollow object for ever
+            return False
 
     def run(self, program: str, sandbox: Sandbox) -> tuple[str, str]:
         """Return why a program fails and what was expected of it. The first is empty if it passes."""

@@ -17,6 +17,7 @@ import msgspec
 from gvm_stream.common.processes.system import memory_file
 from gvm_stream.config import CodeSection
 from gvm_stream.verify.code.confinement import confinement
+from gvm_stream.verify.code.jail.usage import SLOW_BRIDGE
 from gvm_stream.verify.code.jail_process import JailProcess, SandboxError, content, failure
 from gvm_stream.verify.code.syntax import Import, packages, statements
 
@@ -26,6 +27,10 @@ _COMMON = re.compile(
     r"|pytest|queue|random|re|statistics|string|threading|typing|unittest)\b"
 )
 """Modules that the supervisor may import for a program. It has privileges, so the program cannot choose freely."""
+
+
+class BridgeTimeoutError(SandboxError):
+    """Raised if the time went into passing values between the tests and the program."""
 
 
 class ProgramExit(msgspec.Struct, frozen=True):
@@ -82,6 +87,8 @@ class Sandbox:
             given.seek(0)
             status, stopped = self._ask(request, [file.fileno() for file in (given, output, errors)])
             stdout, stderr = content(output), content(errors)
+        if stopped == SLOW_BRIDGE:
+            raise BridgeTimeoutError(stopped)
         flooded = max(len(stdout), len(stderr)) >= size
         return ProgramExit(stopped or ("too much output" if flooded else failure(status, stderr)), stdout)
 

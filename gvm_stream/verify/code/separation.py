@@ -23,6 +23,7 @@ from gvm_stream.verify.code.syntax import (
     used_names,
     walk,
 )
+from gvm_stream.verify.code.variables import assigned_variables, meant_for_program
 
 _MODULES = """
     __future__ abc array bisect cmath collections contextlib copy dataclasses datetime decimal enum fractions functools
@@ -34,7 +35,7 @@ MODULES_APART = {*_MODULES.split(), *PROGRAM_MODULES}
 _MEMBERS = """
     mock stdin stdout redirect_stdout redirect_stderr warns assertWarns assertWarnsRegex assertLogs assertNoLogs
     IsolatedAsyncioTestCase seed environ chdir argv modules setrecursionlimit getsizeof getcontext localcontext
-    asdict astuple is_dataclass __code__ __defaults__
+    setcontext asdict astuple is_dataclass __code__ __defaults__
 """
 MEMBERS_TOGETHER = set(_MEMBERS.split())
 """Attributes and imported names with which tests change or observe the interpreter that they are in."""
@@ -55,6 +56,10 @@ class Separation(NamedTuple):
     """The statements of the tests that the program gets too: imports, and classes that only hold data."""
     shared: list[str]
     """Names of the classes that both processes define."""
+    assigned: list[str]
+    """Variables that the tests assign. One is the program's once they have read it from the program."""
+    forwarded: list[str]
+    """Those among them that are the program's from the start, if it has them."""
 
 
 def separation(
@@ -81,11 +86,14 @@ def separation(
         return None
     imports = [node for node in tests.body if isinstance(node, Import) and not packages(node) & {*PROGRAM_MODULES}]
     classes = {node.name for node in (*given, *records) if isinstance(node, ast.ClassDef)}
+    assigned = assigned_variables(nodes, given)
     return Separation(
         replaceable=sorted(replaceable),
         modules=[USUAL_MODULES[name] for name in sorted(modules - bound_names(*given))],
         lent=[ast.unparse(node) for node in (*imports, *records)],
         shared=sorted(classes - replaceable),
+        assigned=sorted(assigned),
+        forwarded=sorted(meant_for_program(assigned, nodes)),
     )
 
 

@@ -6,8 +6,10 @@ import random
 import pytest
 
 from gvm_stream.config import CodeSection
+from gvm_stream.verify.code import verify_code
 from gvm_stream.verify.code.gold import read_tests
 from gvm_stream.verify.code.run_tests import JudgeTask
+from gvm_stream.verify.verdict import VerdictUnscorable
 from tests.support.effort import effort
 from tests.support.programs import PATIENT, failure
 
@@ -46,7 +48,9 @@ def change{side}(value, other, n):
         elif n % 4 == 1: value.reverse()
         elif n % 4 == 2 and value: value[n % len(value)] = other
         else: value.append(other)
-    elif isinstance(value, set): value ^= {{n % 7}}
+    elif isinstance(value, set):
+        if n % 4 == 0 and value: value.pop()
+        else: value ^= {{n, n % 7 * 8}}
     elif isinstance(value, (bytearray, array.array)): value.append(n)
     elif isinstance(value, numpy.ndarray): value[:1] += n
     elif isinstance(value, (Node, Slots, ValueError)):
@@ -61,7 +65,7 @@ def show{side}(*values):
         else:
             seen[id(value)] = len(seen)
             if isinstance(value, numpy.ndarray): texts.append(repr(value.tolist()))
-            elif isinstance(value, (set, bytearray, array.array)): texts.append(repr(sorted(value)))
+            elif isinstance(value, (set, bytearray, array.array)): texts.append(repr(list(value)))
             else:
                 keys = [*value] if isinstance(value, dict) else len(members{side}(value))
                 texts.append(type(value).__name__ + repr(keys))
@@ -73,6 +77,8 @@ class Box:
     pass
 box, variables = Box(), [[], [], []]
 box.held = {{}}
+def take(): return handed
+handed = None
 def keep(n, value): variables[n] = value
 def kept(n): return variables[n]
 def change_kept(n, other, how): change_there(variables[n], variables[other], how)
@@ -92,6 +98,8 @@ STEPS = [
     "{a} = box.held",
     "keep({slot}, {a})",
     "box.held = {a}",
+    "handed = {a}",
+    "{a} = take()",
     "change({a}, {b}, {n})",
     "change({a}, {b}, {n})",
     "change(box.held, {a}, {n})",
@@ -183,6 +191,13 @@ def test_tests_can_tell_whether_a_program_copies_its_argument(program, expects_c
             "def f(): Node()",
             "class Node:\n    made = 0\n    def __init__(self): Node.made += 1",
         ),
+        ("s = set([7, 15, 23])\nassert f(s) == list(s)", "f = list", ""),
+        ("s = set('abcde')\nassert f(s) == list(s)", "f = list", ""),
+        ("s = frozenset([7, 15, 23])\nassert f(s) == list(s)", "f = list", ""),
+        ("s, t = set([7, 15]), set([7, 15])\nassert f(s) == t.pop()", "f = lambda s: s.pop()", ""),
+        ("assert list(f()) == [7, 33, 64]", "def f(): s = set(range(70)); s ^= s - {7, 33, 64}; return s", ""),
+        ("s = {Node() for _ in range(30)}\nassert f(s)", "f = lambda s: all(n in s for n in s)", STARTER),
+        ("LIMIT = 2\nassert f() == 2", "f = lambda: LIMIT", "LIMIT = 1"),
         ("note(1)\nassert f() == [1, 2]", "f = lambda: note(2)", "def note(x, all=[]): all.append(x); return all"),
     ],
 )
@@ -215,3 +230,81 @@ def test_a_program_gets_only_what_it_is_given(tests, program):
 def test_many_calls_take_no_time_for_the_values_of_earlier_ones(tests):
     program = f"{KEEPER}length = len"
     assert failure(program, json.dumps({"asserts": tests}), CodeSection(cpu_s=10.0, wall_s=60.0)) == ""
+
+
+COUNTER = "count = 0\ndef f():\n    global count\n    count += 1\n    return count"
+
+
+@pytest.mark.parametrize(
+    ("tests", "program"),
+    [
+        ("assert f() == 1\ncount = 0\nassert f() == {}", COUNTER),
+        ("f()\ncount = 0\nf()\nassert count == {}", COUNTER),
+        ("f()\nbefore = count\ncount = before - 1\nassert f() == count == {}", COUNTER),
+        ("def test():\n    global count\n    f()\n    count = 0\n    assert f() == {}", COUNTER),
+        ("f(1)\nmemo = dict()\nassert f(2) == {}", "memo = {}\ndef f(n): memo[n] = n; return len(memo)"),
+        ("def reset():\n    global n\n    n = 1\nassert f(reset) == {}", "n = 2\ndef f(g): g(); return n"),
+    ],
+)
+def test_tests_can_reset_a_variable_of_the_program(tests, program):
+    assert passes(program, tests.format(1))
+    assert not passes(program, tests.format(2))
+
+
+@pytest.mark.parametrize(
+    ("tests", "body"),
+    [
+        ("x = 77\nassert f() == x", "return x"),
+        ("for x in (77, 78): assert f() == x", "return x"),
+        ("x = 77\nassert f() == eval('x')", "return x"),
+        ("x = []\nif f() != 77: x.append(1)\nf()\nassert x == []", "x = []"),
+        ("x = True\nif f() != 77: x = False\nf()\nassert x", "x = True"),
+        ("x = 0\nx += f() == 77\nf()\nassert x == 1", "x = 1"),
+    ],
+)
+def test_a_program_cannot_claim_a_variable_of_the_tests_by_defining_it(tests, body):
+    assert not passes(f"x = None\ndef f():\n    global x\n    {body}", tests)
+
+
+@pytest.mark.parametrize(("members", "marks"), [([1, 1], "xx......"), ([1], "x"), ([1], "xooooooo"), ([1], ".....x..")])
+def test_a_program_cannot_forge_a_set(members, marks):
+    forged = f"lambda _: [{members}, ['0 0 0:{marks}']]"
+    program = f"import sys\nsys.modules['jail.mutables'].SET.read = {forged}\ndef f(): return {{5}}"
+    assert passes(program, "s = f()\nassert list(s) == [1] and 1 in s and 2 not in s and s != {1, 2}")
+
+
+def test_tests_compute_with_the_precision_of_the_program_but_not_with_its_range():
+    program = "from decimal import *\ngetcontext().prec = 3\ngetcontext().Emin = 0\ndef f(): return Decimal(10) / 3"
+    assert passes(program, "from decimal import Decimal\nassert f() == Decimal(10) / 3 and Decimal('1e-9') * 1")
+
+
+def test_a_list_that_is_passed_again_and_again_is_copied_once():
+    program = "first = []\ndef f(a, n):\n    first.append(id(a[-1]))\n    return len(set(first))"
+    assert passes(program, "a = list(range(100_000))\nfor n in range(1000): assert f(a, n) == 1")
+
+
+@pytest.mark.parametrize(
+    ("tests", "program"),
+    [
+        ("for n in range(10**9): assert f(n) == n", "f = lambda n: n"),
+        ("assert len(f()) == 10**6", "f = lambda: [1j] * 10**6"),
+    ],
+    ids=["many calls", "one large result"],
+)
+def test_time_that_goes_into_passing_values_makes_no_program_wrong(tests, program):
+    verdict = verify_code(json.dumps({"asserts": tests}), program, CodeSection(cpu_s=0.5, wall_s=60.0))
+    assert isinstance(verdict, VerdictUnscorable)
+    assert verdict.cause == "timeout"
+
+
+@pytest.mark.parametrize(
+    ("tests", "program"),
+    [
+        ("assert f([0] * 1000) == 1", "def f(a):\n    while True: pass"),
+        ("a = f()\nwhile a: assert a", "f = lambda: [0] * 1000"),
+    ],
+    ids=["in the program", "in the tests"],
+)
+def test_an_endless_loop_is_wrong_even_after_a_large_message(tests, program):
+    limits = CodeSection(cpu_s=0.3, wall_s=60.0)
+    assert failure(program, json.dumps({"asserts": tests}), limits) == "code: out of CPU time"

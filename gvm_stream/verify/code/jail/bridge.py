@@ -14,7 +14,8 @@ import os
 import sys
 from types import CodeType, FrameType, ModuleType, TracebackType
 
-from . import proxies
+from . import precision, proxies
+from .bridge_clock import BridgeClock
 from .copies import Copies
 from .values import Packer, Unpacker
 
@@ -27,6 +28,8 @@ if TYPE_CHECKING:
 
 INTERNALS = (CodeType, FrameType, ModuleType, TracebackType)
 """Objects through which a program could find the code of its tests."""
+DELAY = b"\n"
+"""The line with which the program's side announces a large message."""
 _encode = json.JSONEncoder(check_circular=False, separators=(",", ":")).encode
 
 
@@ -53,6 +56,10 @@ class Bridge:
         self._unsettled = False
         """Whether a side is in the middle of changing its copies. It may have to ask for the hash of a proxy then, and
         such messages leave the other copies alone."""
+        self.before_handover: Callable[[], None] = lambda: None
+        """Called before the other side gets to run. It may make requests."""
+        self._clock = BridgeClock(reports=tests)
+        self._precision = precision.DEFAULT
 
     def serve(self, first: object) -> None:
         """Answer requests for ever. The handle 0 is that of `first`."""
@@ -71,9 +78,18 @@ class Bridge:
 
     def _request(self, operation: str, handle: int, arguments: tuple[object, ...], keywords: dict[str, object]) -> Any:
         with self._talking:
-            values = [self._packer.pack(value) for value in (*arguments, *keywords.values())]
-            self._send(["request", operation, handle, list(keywords), self._unsettled], values)
-            return self._await_reply()
+            was_running = self._clock.switch(True)
+            try:
+                self._prepare_handover()
+                values = [self._packer.pack(value) for value in (*arguments, *keywords.values())]
+                self._send(["request", operation, handle, list(keywords), self._unsettled], values)
+                return self._await_reply()
+            finally:
+                self._clock.switch(was_running)
+
+    def _prepare_handover(self) -> None:
+        if not self._unsettled:
+            self.before_handover()
 
     def _await_reply(self) -> Any:
         while True:
@@ -93,7 +109,12 @@ class Bridge:
             named = {name: values.pop() for name in reversed(keywords)}
             if self._tests:
                 proxies.require_public(operation, self._own[handle], values, self._added)
-            result = proxies.operation(operation)(self._own[handle], *values, **dict(reversed(named.items())))
+            self._clock.switch(False)
+            try:
+                result = proxies.operation(operation)(self._own[handle], *values, **dict(reversed(named.items())))
+            finally:
+                self._clock.switch(True)
+                self._prepare_handover()
         except BaseException as error:
             return ["raised"], [self._packer.pack(error)]
         finally:
@@ -103,19 +124,37 @@ class Bridge:
     def _send(self, heading: Packed, values: list[Packed]) -> None:
         news = self._packer.news([] if self._unsettled else self._copies.changed())
         forgotten = [] if self._unsettled else self._copies.forget_unreachable()
-        line = _encode([heading, values, news, forgotten, self._unannounced]).encode()
+        line = _encode([heading, values, news, forgotten, self._unannounced, precision.current()]).encode()
         self._unannounced = []
+        self._clock.set_delayed(False)
+        self._write(line + b"\n")
+
+    def expect_delay(self) -> None:
+        """Note that the next message is large, so that a limit on time may be reached while it is packed."""
+        if not (self._tests or self._clock.delayed):
+            self._write(DELAY)
+        self._clock.set_delayed(True)
+
+    def _write(self, line: bytes) -> None:
         try:
-            self._outgoing.write(line + b"\n")
+            self._outgoing.write(line)
             self._outgoing.flush()
         except BrokenPipeError:
             self._ended()
 
     def _receive(self) -> tuple[Packed, list[Any]]:
-        line = self._incoming.readline()
+        while (line := self._incoming.readline()) == DELAY:
+            self._clock.set_delayed(True)
         if not line.endswith(b"\n"):
             self._ended()
-        heading, packed, news, forgotten, classes = json.loads(line.decode())
+        heading, packed, news, forgotten, classes, setting = json.loads(line.decode())
+        if self._tests and setting != self._precision:
+            precision.adopt(setting)
+            self._precision = setting
+        for value in packed:
+            match value:
+                case ["#", number]:
+                    self._copies.note_passed(number)
         for handle, name, bases, methods, resembles in classes:
             bases = tuple(map(self._unpack_class, bases))
             self._remember(handle, proxies.mirror(self, name, bases, methods, resembles))
@@ -127,6 +166,7 @@ class Bridge:
             self._unsettled = before
         if forgotten:
             self._copies.forget(forgotten)
+        self._clock.set_delayed(False)
         return heading, values
 
     def owns(self, value: object) -> bool:

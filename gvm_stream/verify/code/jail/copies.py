@@ -53,6 +53,7 @@ class Copies:
         self._kept_work = self._new_work = 0.0
         """What a look at all values costs: at those that were kept when the last ones were forgotten, and at newer."""
         self._work_done = -float(FIRST_WORK)
+        self._passed_again: set[int] = set()
 
     def add(self, number: int, value: object, kind: Kind | None) -> Copy:
         copy = self.by_number[number] = self.by_id[id(value)] = Copy(number, value, kind)
@@ -60,6 +61,11 @@ class Copies:
         if kind:
             self._single.append(copy)
         return copy
+
+    def note_passed(self, number: int) -> None:
+        """Keep a value for a while if the other process passes it again, since it would have to be copied anew."""
+        if number in self.by_number:
+            self._passed_again.add(number)
 
     def set_state(self, copy: Copy, state: State) -> None:
         if not copy.state:
@@ -86,6 +92,7 @@ class Copies:
         unreachable = list(self.by_number.keys() - self._reachable())
         self._remove(unreachable)
         self._regroup()
+        self._passed_again.clear()
         return unreachable
 
     def forget(self, numbers: list[int]) -> None:
@@ -113,6 +120,7 @@ class Copies:
             for number, copy in self.by_number.items()
             if sys.getrefcount(copy.value) > explained[number] or _weakref.getweakrefcount(copy.value)
         ]
+        pending += self._passed_again & self.by_number.keys()
         reachable = set()
         while pending:
             if (number := pending.pop()) not in reachable:

@@ -6,6 +6,7 @@ The state of a value is a list of parts, and a part is a list of members. A dict
 from __future__ import annotations
 
 from .changes import common_start, differences, identical
+from .set_layout import arrange, layout_of, summary
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -59,11 +60,19 @@ class SetKind(Kind):
     fill_order = 1
 
     def read(self, value: Any) -> State:
-        return [list(value)]
+        return [list(value), [layout_of(value)]]
 
     def write(self, value: Any, state: State) -> None:
+        members, (layout,) = state
         value.clear()
-        value.update(state[0])
+        value.update(members)
+        if not arrange(value, members, layout):
+            value.clear()
+            value.update(members)
+
+    def has_state(self, value: Any, state: State) -> bool:
+        members, (layout,) = state
+        return identical(list(value), members) and layout.startswith(summary(value))
 
 
 class DictKind(Kind):
@@ -79,7 +88,8 @@ class DictKind(Kind):
         kept = common_start(old_keys, keys)
         for _ in old_keys[kept:]:
             value.popitem()
-        for position in (*differences(old_members[:kept], members), *range(kept, len(keys))):
+        replaced = () if identical(old_members[:kept], members[:kept]) else differences(old_members[:kept], members)
+        for position in (*replaced, *range(kept, len(keys))):
             value[keys[position]] = members[position]
 
 

@@ -123,9 +123,10 @@ def signal_failure(number: int) -> str:
 class ProgramNames(dict[str, object]):
     """The built-in names of test code that runs apart. A name that is not among them is looked up in the program."""
 
-    def __init__(self, program: object) -> None:
+    def __init__(self, program: object, scope: dict[str, Any], assigned: list[str], forwarded: list[str]) -> None:
         super().__init__(vars(builtins))
-        self._program = program
+        self._program, self._scope = program, scope
+        self._assigned, self._forwarded = set(assigned), set(forwarded)
 
     def __missing__(self, name: str) -> object:
         try:
@@ -134,7 +135,20 @@ class ProgramNames(dict[str, object]):
             raise KeyError(name) from None
         if callable(value):  # a variable may change
             self[name] = value
+        elif name in self._assigned:
+            self._forwarded.add(name)
         return value
+
+    def forward_assignments(self) -> None:
+        """Move what the tests have assigned to variables of the program there. They read it from there, too."""
+        due = {name: self._scope.pop(name) for name in self._scope.keys() & self._forwarded}
+        for name, value in due.items():
+            if hasattr(self._program, name):
+                setattr(self._program, name, value)
+                self.pop(name, None)
+            else:
+                self._forwarded.remove(name)
+                self._scope[name] = value
 
 
 def scope_apart(job: dict[str, Any], bridge: Bridge) -> tuple[dict[str, Any], object]:
@@ -143,13 +157,16 @@ def scope_apart(job: dict[str, Any], bridge: Bridge) -> tuple[dict[str, Any], ob
     program, entry = bridge.call_first(job["program"], job["setup"], job["entry"], apart["lent"], apart["shared"])
     module = new_module(job["program"])
     scope = vars(module)
-    scope["__builtins__"] = ProgramNames(program)
+    names = scope["__builtins__"] = ProgramNames(program, scope, apart["assigned"], apart["forwarded"])
     exchange_changes_around_sleep(bridge)
     for source in (*job["setup"], *(f"import {name}" for name in apart["modules"])):
         exec(compile(source, "starter.py", "exec", dont_inherit=True), scope)
     for name in apart["replaceable"]:
         with contextlib.suppress(AttributeError):
             scope[name] = getattr(program, name)
+    for name in apart["forwarded"]:  # the program has the starter's value, or a newer one
+        scope.pop(name, None)
+    bridge.before_handover = names.forward_assignments
 
     def imported(name: str) -> object:
         if name not in job["names"]:

@@ -2,8 +2,8 @@
 
 For each request on its socket it forks, which takes a fraction of the time that a new interpreter needs. The child is
 confined, gives up all privileges and runs a program. The supervisor kills it at its limits together with all processes
-that it has started, and answers how it ended. Input and output come as open files that the supervisor never reads, so a
-program inherits nothing about other tests. When the socket is closed, all processes end.
+that it has started, and answers how it ended. Input and output come as open files, of which it only reads the time of
+the bridge, so a program inherits nothing about other tests. When the socket is closed, all processes end.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from .kernel import LIBC, PR_SET_CHILD_SUBREAPER, PR_SET_NO_NEW_PRIVS, PR_SET_PD
 from .landlock import Landlock
 from .namespaces import Namespaces, write
 from .script import exit_status, run_as_main
-from .usage import OPEN_FILES, SCRATCH_MIB, WATCH_S, Usage
+from .usage import BRIDGE_FACTOR, OPEN_FILES, SCRATCH_MIB, WATCH_S, Usage
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -90,7 +90,7 @@ class JailSupervisor:
         if isinstance(started, str):
             raise OSError(started)
         try:
-            stopped = self.watch(program, Usage(request, program, started, outputs=files[1:]))
+            stopped = self.watch(program, Usage(request, program, started, files))
         finally:
             self.walls.kill(program)
         _, status = os.waitpid(program, 0)
@@ -138,8 +138,9 @@ class JailSupervisor:
 def limit_resources(request: dict[str, Any]) -> None:
     """Set the kernel's limits, which hold between two checks of `Usage`. They count more than it does: all addresses as
     memory, and every file as output. So they are wider."""
+    cpu_s = request["cpu_s"] * (1 + BRIDGE_FACTOR if request["tests_apart"] else 1)
     for kind, wanted in (
-        (resource.RLIMIT_CPU, math.ceil(request["cpu_s"]) + 1),
+        (resource.RLIMIT_CPU, math.ceil(cpu_s) + 1),
         (resource.RLIMIT_AS, request["memory"] + SPARE_ADDRESSES),
         (resource.RLIMIT_DATA, request["memory"] + SPARE_ADDRESSES),  # in place of that of the verifier's worker
         (resource.RLIMIT_FSIZE, max(request["output"], SCRATCH_MIB << 20)),

@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import time
 
+from .bridge_clock import read_report
+
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
@@ -22,17 +24,23 @@ STATE, OWN_TICKS, ALL_TICKS, THREAD_COUNT, RESIDENT_PAGES = 0, slice(11, 13), sl
 """Positions in /proc/PID/stat, after the name."""
 AT_WORK = (b"R", b"D")
 """The states of a thread that runs, or that waits for a core or a disk."""
+BRIDGE_FACTOR = 3
+"""The most time that the bridge takes in the program's process for each second in that of the tests. Packing a value
+takes longer than unpacking it."""
+SLOW_BRIDGE = "passing values between the tests and the program took too long"
+"""The reason for a stop that says nothing about the program."""
 
 
 class Usage:
     """Compares what one run of a program uses with its limits. What it inherits from the supervisor is not counted.
 
     Its wall time is that on an idle machine: the time in which it computes, and in which all its threads sleep. Tests
-    that run apart, in the first process, have as much CPU time again.
+    that run apart, in the first process, have as much CPU time again, and so has the bridge between the two.
     """
 
-    def __init__(self, limits: dict[str, Any], first: int, start_cpu_s: float, outputs: list[int]) -> None:
-        self._limits, self._first, self._start_cpu_s, self._outputs = limits, first, start_cpu_s, outputs
+    def __init__(self, limits: dict[str, Any], first: int, start_cpu_s: float, files: list[int]) -> None:
+        self._limits, self._first, self._start_cpu_s = limits, first, start_cpu_s
+        self._input, *self._outputs = files
         self._inherited_pages = int(_fields("/proc/self/stat")[RESIDENT_PAGES])
         self._start = self._last_check = time.monotonic()
         self._slept_s = 0.0
@@ -52,13 +60,19 @@ class Usage:
             return "too much output"
         cpu_s = sum(_seconds(fields[ALL_TICKS]) for fields in found.values()) - self._start_cpu_s
         tests_s = _seconds(found.get(self._first, [])[OWN_TICKS]) if self._limits["tests_apart"] else 0.0
-        if max(cpu_s - tests_s, tests_s) > self._limits["cpu_s"]:
-            return "out of CPU time"
+        bridge_s, delayed = read_report(self._input) if self._limits["tests_apart"] else (0.0, False)
+        if bridge_s > self._limits["cpu_s"]:
+            return SLOW_BRIDGE
+        program_s, tests_s = max(cpu_s - tests_s - BRIDGE_FACTOR * bridge_s, 0.0), tests_s - bridge_s
+        if max(program_s, tests_s) > self._limits["cpu_s"]:
+            return SLOW_BRIDGE if delayed else "out of CPU time"
         now = time.monotonic()
         if not any(fields[STATE] in AT_WORK for fields in threads):
             self._slept_s += min(now - self._last_check, 2 * WATCH_S)  # the supervisor may have waited for a core, too
         self._last_check = now
-        return "out of time" if min(cpu_s + self._slept_s, now - self._start) > self._limits["wall_s"] else ""
+        if min(program_s + tests_s + self._slept_s, now - self._start) > self._limits["wall_s"]:
+            return SLOW_BRIDGE if delayed else "out of time"
+        return ""
 
 
 def all_processes() -> list[int]:

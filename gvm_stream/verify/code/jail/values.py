@@ -14,6 +14,7 @@ from . import arrays
 from .changes import splice
 from .copies import Copies
 from .mutables import ERROR, MUTABLE, RECORD
+from .set_layout import arrange, layout_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -34,6 +35,8 @@ UNIQUE_INTEGERS = range(-5, 257)
 FIRST_IDENTITIES, LATER_IDENTITIES = 5000, 4
 """Number of immutable values that keep their identity: at first, and from then on in each message. Further ones arrive
 as equal values, which only `is` can tell. A number for each member of large data would take too long."""
+MANY = 500
+"""Number of members from which a message counts as large."""
 
 IMMUTABLE: dict[str, Callable[[Any], tuple[object, ...]]] = {
     "builtins.complex": lambda value: (value.real, value.imag),
@@ -89,6 +92,8 @@ class Packer:
         return copy.number, [(start, stop, self.pack_all(members)) for start, stop, members in splices]
 
     def pack_all(self, values: Collection[Any]) -> list[Packed]:
+        if len(values) >= MANY:
+            self._bridge.expect_delay()
         if len(values) <= self._identities:
             return [self.pack(value) for value in values]
         return [
@@ -126,8 +131,10 @@ class Packer:
             return value
         if cls is int:
             return value if -LARGE < value < LARGE else ["int", hex(value)]
-        if cls is tuple or cls is frozenset:
-            return [cls.__name__, self.pack_all(value)]
+        if cls is tuple:
+            return ["tuple", self.pack_all(value)]
+        if cls is frozenset:
+            return ["frozenset", self.pack_all(value), layout_of(value)]
         if cls is bytes:
             return ["bytes", value.hex()]
         if value is Ellipsis or value is NotImplemented:
@@ -228,8 +235,9 @@ class Unpacker:
                 return self._copy(number).value
             case ["tuple", members]:
                 return tuple(self.unpack_all(members))
-            case ["frozenset", members]:
-                return frozenset(self.unpack_all(members))
+            case ["frozenset", members, layout]:
+                members = self.unpack_all(members)
+                return value if arrange(value := frozenset(members), members, layout) else frozenset(members)
             case ["int", digits]:
                 return int(digits, 16)
             case ["bytes", digits]:
@@ -239,8 +247,8 @@ class Unpacker:
             case ["numpy", dtype, digits]:
                 numpy = __import__("numpy")
                 return numpy.frombuffer(bytes.fromhex(digits), dtype)[0] if digits else numpy.dtype(dtype).type()
-            case ["member", name, value]:
-                return self._bridge.shared_class(name)(self.unpack(value))
+            case ["member", name, member]:
+                return self._bridge.shared_class(name)(self.unpack(member))
             case ["fields", name, members]:
                 return tuple.__new__(self._bridge.shared_class(name), self.unpack_all(members))
             case [name, arguments] if name in IMMUTABLE:
