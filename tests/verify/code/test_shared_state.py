@@ -140,7 +140,7 @@ def random_steps(rng, count):
 @pytest.mark.parametrize("seed", range(effort(6, 300)))
 def test_random_changes_to_shared_values_show_what_they_show_in_plain_python(seed):
     start = TOOLS.format(side="") + ("", RELEASED, RELEASED + LARGE)[seed % 3] + "a, b, c, seen = [], {}, Node(), []\n"
-    tests = start + random_steps(random.Random(seed), 400)
+    tests = f"assert kept(0) == []\n{start}{random_steps(random.Random(seed), 400)}"
     seen = in_plain_python(STARTER + PROGRAM, tests)["seen"]
     assert passes(PROGRAM, f"{tests}\nassert seen == {seen!r}", STARTER)
 
