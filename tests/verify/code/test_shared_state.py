@@ -308,3 +308,8 @@ def test_time_that_goes_into_passing_values_makes_no_program_wrong(tests, progra
 def test_an_endless_loop_is_wrong_even_after_a_large_message(tests, program):
     limits = CodeSection(cpu_s=0.3, wall_s=60.0)
     assert failure(program, json.dumps({"asserts": tests}), limits) == "code: out of CPU time"
+
+
+def test_the_time_of_the_bridge_is_reported_while_pytest_captures_standard_input():
+    tests = "import pytest\n@pytest.mark.parametrize('n', [1000])\ndef test(n): assert f([0] * n) == n"
+    assert passes("def f(a): return len(a)", tests)

@@ -16,14 +16,14 @@ REPORT_SIZE = 16
 
 class BridgeClock:
     def __init__(self, *, reports: bool) -> None:
-        self._reports = reports
+        self._file = os.dup(0) if reports else None  # pytest redirects standard input
         self._running = self.delayed = False
         self._total_s = self._reported_s = self._since = 0.0
 
     def switch(self, running: bool) -> bool:
         """Start or stop the clock. Return whether it was running."""
         before, self._running = self._running, running
-        if self._reports:
+        if self._file is not None:
             now = time.process_time()
             self._total_s += now - self._since if before else 0.0
             self._since = now
@@ -39,9 +39,9 @@ class BridgeClock:
             self._report()
 
     def _report(self) -> None:
-        if self._reports:
+        if self._file is not None:
             self._reported_s = self._total_s
-            os.pwrite(0, b"%14.4f %d" % (self._total_s, self.delayed), 0)
+            os.pwrite(self._file, b"%14.4f %d" % (self._total_s, self.delayed), 0)
 
 
 def read_report(file: int) -> tuple[float, bool]:
