@@ -29,15 +29,12 @@ pytestmark = [pytest.mark.stream, pytest.mark.usefixtures("quick_start")]
 
 STEPS = 6
 REWARD = """
-from collections import defaultdict
-from itertools import count
+import zlib
 
-COUNTS = defaultdict(count)
-
-def odd(completions, image):
-    return [next(COUNTS[one.tobytes()]) % 2 for one in image]
+def checksum(completions, image):
+    return [zlib.crc32(f"{text} {one.width}".encode()) / 2**32 for text, one in zip(completions, image)]
 """
-"""Every second response to an image is right. So each group has a signal, whatever the model happens to write."""
+"""Rewards differ wherever responses do, so that a batch has a signal although it has only four rollouts."""
 
 
 def rows(folder, seeds):
@@ -66,8 +63,9 @@ def run(tmp_path_factory):
         "data.images": True,
         "data.processor_kwargs": {"do_image_splitting": False},
         "verifier.kind": "python",
-        "verifier.function": f"{folder / 'reward.py'}:odd",
+        "verifier.function": f"{folder / 'reward.py'}:checksum",
         "verifier.overlong.mode": "score",
+        "verifier.success_threshold": 0.5,
         "sampling.max_tokens": 4,
         "allocation.prompts_per_step": 2,
         "learner.lora_rank": 2,

@@ -30,12 +30,12 @@ CHANGED = {"entropy": 3.0, "response_tokens": 1.5}
 STILL_RATES, STILL_KL = 1e-6, 1e-6
 """Sum of the learning rates of all batches, and KL of one update in nats per token, that leave a policy as it is."""
 NONE_ACCEPTED = (
-    "no response is accepted: change verifier.kind if `gvm-stream rollouts` shows right answers, or else take easier "
-    "prompts (data.train)"
+    "no response is accepted: correct your reward or verifier.kind if `gvm-stream rollouts` shows right answers, or "
+    "else take easier prompts (data.train)"
 )
 ALL_ACCEPTED = (
-    "every response is accepted: change verifier.kind if `gvm-stream rollouts` shows wrong answers, or else take "
-    "harder prompts (data.train)"
+    "every response is accepted: correct your reward or verifier.kind if `gvm-stream rollouts` shows wrong answers, "
+    "or else take harder prompts (data.train)"
 )
 CONSTANT_REWARD = (
     "every response gets the same reward, so none can be preferred: see with `gvm-stream rollouts` whether they "

@@ -36,12 +36,12 @@ def evaluation_diagnosis(rewards, accuracy, truncated, max_tokens, overlong="wro
     [
         ([HEALTHY, CUT, CUT, CUT], "raise sampling.max_tokens = 512"),
         ([msgspec.structs.replace(WRONG, cut_share=1.0)] * SEVERAL, "raise sampling.max_tokens = 512"),
-        ([WRONG] * SEVERAL, "no response is accepted: change verifier.kind"),
+        ([WRONG] * SEVERAL, "no response is accepted: correct your reward"),
         (
             [msgspec.structs.replace(WRONG, reward_mean=-1.0, zero_signal_groups=32)] * SEVERAL,
             "no response is accepted",
         ),
-        ([RIGHT] * SEVERAL, "every response is accepted: change verifier.kind"),
+        ([RIGHT] * SEVERAL, "every response is accepted: correct your reward"),
         ([msgspec.structs.replace(HEALTHY, copies=2)] * SEVERAL, "give every producer a --name of its own"),
     ],
 )
