@@ -10,6 +10,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from gvm_stream.stream.protocol.local_address import endpoint_of
 from gvm_stream.stream.protocol.sockets import is_loopback, parse_address
 from tests.support.gate import Gate
 from tests.support.ports import reserved_port
@@ -86,7 +87,8 @@ def test_a_run_with_two_ranks_listens_only_on_loopback_and_in_private_folders(tm
         producer, ranks = gate.hold(1), ranks_of(run.pid)
         family = {run.pid, *descendants(run.pid)}
         ours = [one for one in psutil.net_connections("all") if one.pid in family and one.laddr]
-        folders = {Path(one.laddr).parent for one in ours if one.family == socket.AF_UNIX}
+        allocator = endpoint_of(tmp_path / "run").removeprefix("ipc://")  # it asks for keys, as on its port
+        folders = {Path(one.laddr).parent for one in ours if one.family == socket.AF_UNIX and one.laddr != allocator}
         assert folders
         assert [folder for folder in folders if folder.stat().st_mode & 0o077] == []
     listening = [one for one in ours if one.family != socket.AF_UNIX and not one.raddr]
