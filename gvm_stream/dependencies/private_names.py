@@ -29,6 +29,7 @@ NAMES = {
 
 IN_PLACE: dict[str, dict[str, tuple[str, ...]]] = {
     "producers/engines/vllm/server_images.py": {"vllm.config:ParallelConfig": ("_api_process_count",)},
+    "verify/code/jail/set_layout.py": {"ctypes:pythonapi": ("_PySet_Dummy",)},
     "api/object_state.py": {
         "torch.nn:Module": ("_forward_hooks", "_forward_pre_hooks"),
         "transformers:PreTrainedConfig": ("_name_or_path",),

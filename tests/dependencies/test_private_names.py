@@ -13,11 +13,12 @@ from gvm_stream.dependencies import private_names
 from gvm_stream.dependencies.private_names import IN_PLACE, NAMES, find, require_overridden
 
 PACKAGE = Path(gvm_stream.__path__[0])
-DOCUMENTED = {"_replace", "_asdict", "_exit"}
-"""Of named tuples and `os`."""
+DOCUMENTED = {"_replace", "_asdict", "_exit", "_weakref"}
+"""Of named tuples and `os`, and the built-in module behind `weakref`."""
 NO_NAMES = {"_pp", "_split", "_sets.", "_options", "_revision", "_sum", "_count", "_total", "_user_file_"}
 NO_NAMES |= {"_steps", "_strategy", "_with_warmup", "_bucket"}
-"""Parts of keys and metrics."""
+NO_NAMES |= {"_objects", "_value_of"}
+"""Parts of keys and metrics, and our own variables in the code of saved functions."""
 LISTED = [(owner, name) for owners in IN_PLACE.values() for owner, names in owners.items() for name in names]
 
 

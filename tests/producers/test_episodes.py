@@ -82,7 +82,7 @@ async def test_a_rollout_that_waits_or_blocks_its_process_times_out_and_holds_up
         for number, way in enumerate(("waits", "blocks")):
             episodes.submit([request(number, way)])
             found = (await ended(episodes, 1))[number]
-            assert found.verdict == VerdictUnscorable("environment: no reply within 2 s", "timeout")
+            assert found.verdict == VerdictUnscorable("environment: no reply within 2 s", "timeout", raised=True)
         monkeypatch.setattr(episodes, "_timeout_s", 300.0)
         episodes.submit([request(2, "one turn")])
         assert isinstance((await ended(episodes, 1))[2].verdict, VerdictScored)

@@ -25,7 +25,7 @@ _allocate = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.c_size_t, ctypes.c_size_t)
 _free = ctypes.PYFUNCTYPE(None, ctypes.c_void_p)(("PyMem_Free", ctypes.pythonapi))
 
 
-class Header(ctypes.Structure):
+class SetHeader(ctypes.Structure):
     """The fields of CPython's `PySetObject`. The small table follows them."""
 
     _fields_ = [(name, ctypes.c_ssize_t) for name in ("fill", "used", "mask", "table", "hash", "finger")]
@@ -73,11 +73,11 @@ def arrange(value: Any, members: list[Any], layout: str) -> bool:
     return all(map(value.__contains__, members))
 
 
-def _header(value: object) -> Header:
-    return Header.from_address(id(value) + object.__basicsize__)
+def _header(value: object) -> SetHeader:
+    return SetHeader.from_address(id(value) + object.__basicsize__)
 
 
-def _slots(header: Header) -> tuple[memoryview, memoryview]:
+def _slots(header: SetHeader) -> tuple[memoryview, memoryview]:
     """Return the address and the hash of what is in each slot."""
     entries = memoryview(ctypes.string_at(header.table, (header.mask + 1) * 2 * POINTER)).cast("l")
     return entries[::2], entries[1::2]
@@ -89,7 +89,7 @@ def _is_table(marks: bytes) -> bool:
     return size >= SMALLEST and size.bit_count() == 1 and filled + marks.count(EMPTY) == size and filled * 5 < size * 3
 
 
-def _replace_table(header: Header, entries: list[int], fill: int, finger: int) -> None:
+def _replace_table(header: SetHeader, entries: list[int], fill: int, finger: int) -> None:
     """The references to the members pass from the old table to the new one."""
     old, new = header.table, _allocate(len(entries), POINTER)
     if not new:
