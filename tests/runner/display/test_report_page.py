@@ -491,13 +491,14 @@ def test_the_environment_is_shown() -> None:
 
 
 def test_settings_that_were_changed_come_first() -> None:
-    config = msgspec.to_builtins(msgspec.structs.replace(CONFIG, run=msgspec.structs.replace(CONFIG.run, seed=7)))
+    usual = type(CONFIG)(model=CONFIG.model, data=CONFIG.data)
+    config = msgspec.to_builtins(msgspec.structs.replace(usual, run=msgspec.structs.replace(usual.run, seed=7)))
     page = render(report(config=config), "a run")
     rows = re.findall(r"<tr( class=\"changed\")?><td>([a-z_.]+)</td><td>(.*?)</td><td>(.*?)</td></tr>", page)
     changed = [(key, value, default) for mark, key, value, default in rows if mark]
     assert ("run.seed", "7", "0") in changed
     assert ("model.path", "model", "") in changed
-    assert len(changed) < 20 < len(rows)
+    assert len(changed) < 10 < len(rows)
     assert [key for _, key, _, _ in rows][: len(changed)] == [key for key, _, _ in changed]
 
 
