@@ -13,8 +13,8 @@ from gvm_stream.dependencies import private_names
 from gvm_stream.dependencies.private_names import IN_PLACE, NAMES, find, require_overridden
 
 PACKAGE = Path(gvm_stream.__path__[0])
-DOCUMENTED = {"_replace", "_asdict", "_exit", "_weakref"}
-"""Of named tuples and `os`, and the built-in module behind `weakref`."""
+DOCUMENTED = {"_replace", "_asdict", "_exit"}
+"""Of named tuples and `os`."""
 NO_NAMES = {"_pp", "_split", "_sets.", "_options", "_revision", "_sum", "_count", "_total", "_user_file_"}
 NO_NAMES |= {"_steps", "_strategy", "_with_warmup", "_bucket"}
 NO_NAMES |= {"_objects", "_value_of"}

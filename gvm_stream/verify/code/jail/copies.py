@@ -8,9 +8,9 @@ That search takes time for every copy. So a process now and then forgets those t
 
 from __future__ import annotations
 
-import _weakref
 import itertools
 import sys
+import weakref
 
 from .changes import LONG, ContainerBatch
 from .mutables import DEQUE, DICT, LIST, RECORD, SET
@@ -118,7 +118,7 @@ class Copies:
         pending = [
             number
             for number, copy in self.by_number.items()
-            if sys.getrefcount(copy.value) > explained[number] or _weakref.getweakrefcount(copy.value)
+            if sys.getrefcount(copy.value) > explained[number] or weakref.getweakrefcount(copy.value)
         ]
         pending += self._passed_again & self.by_number.keys()
         reachable = set()
