@@ -77,6 +77,10 @@ class Chain:
         return tuple(totals)
 
     @property
+    def hard_steps(self) -> int:
+        return sum(map(Step.is_hard, self.steps, self.totals))
+
+    @property
     def answer(self) -> str:
         return str(self.totals[-1])
 

@@ -21,6 +21,7 @@ from transformers import LlamaForCausalLM, PreTrainedTokenizerFast
 
 from examples.arithmetic import chains
 from examples.arithmetic.chains import Chain, Row, Split
+from examples.arithmetic.mixture import CHAINS, mixture
 from examples.arithmetic.model import PAD_ID, build_model, build_tokenizer, prompt_ids, response_ids
 
 HERE = Path(__file__).parent
@@ -64,6 +65,13 @@ def write_solutions(path: Path, drawn: Sequence[Chain]) -> None:
     rows = ({**chain.row, "solution": chains.correct_demonstration(chain)} for chain in drawn)
     path.write_text("".join(json.dumps(row) + "\n" for row in rows), encoding="utf-8")
     print(f"{path}: {len(drawn)} prompts with solutions")
+
+
+def write_mixture(path: Path, drawn: Sequence[Chain]) -> None:
+    """One JSON object a line with the columns prompt, answer and source. Two of the twenty sources can be learned."""
+    pool = mixture([chain.row | {"hard_steps": chain.hard_steps} for chain in drawn], learnable=2)
+    rows = ({"prompt": row["prompt"], "answer": row["answer"], "source": row["kind"]} for row in pool)
+    path.write_text("".join(json.dumps(row) + "\n" for row in rows), encoding="utf-8")
 
 
 def careless_chain(rng: random.Random) -> tuple[str, str]:
@@ -200,6 +208,7 @@ def main() -> None:
         more = draw_prompts("train", MORE_PROMPTS, seed)
         write_prompts(out / "train_more.jsonl", more)
         write_solutions(out / "train_solved.jsonl", more)
+        write_mixture(out / "mixture.jsonl", draw_prompts("train", CHAINS, seed))
         write_prompts(out / "heldout.jsonl", heldout)
     if args.only != "data":
         torch.set_num_threads(1)  # two threads give nothing at this size, and one makes the sums repeatable

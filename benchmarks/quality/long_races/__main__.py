@@ -41,7 +41,7 @@ def warmed_up(task: str, splits: Splits, keep: Path) -> Path:
 def result_of(trial: Trial, folder: Path, own: Path) -> dict[str, object]:
     task = TASKS[trial.task]
     splits, spent = task.splits(folder), {}
-    model = warmed_up(task.read.__name__, splits, own.parent) if task.warm_up else Path(task.model)
+    model = warmed_up(task.kept_as, splits, own.parent) if task.warm_up else Path(task.model)
     if trial.trainer != "start":
         spent, model = measure(trial, model, splits.train, own), own / "model"
     heldout = getattr(splits, trial.split)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import time
+from collections import defaultdict
 from contextlib import redirect_stderr, redirect_stdout
 from pathlib import Path
 from statistics import fmean, median
@@ -60,6 +61,8 @@ def _with_stream(trial: Trial, model: Path, rows: list[Row], own: Path, prompt: 
         "tokens": steps[-1]["generated"],
         "prompt_tokens": round(prompt * sum(step["stats"]["groups"] for step in steps)),
         "trained_tokens": sum(step["stats"]["computed_tokens"] for step in steps),
+        "no_signal": report["zero_signal_share"],
+        "shares": _shares_by_kind(report),
         "left_out": report["tokens"]["left_out"],
         "batches": len(steps),
         "lr": float(f"{max(step['stats']['lr'] for step in steps):.2g}"),
@@ -67,6 +70,14 @@ def _with_stream(trial: Trial, model: Path, rows: list[Row], own: Path, prompt: 
         "gain": (report["allocation"]["gain_over_uniform"] or {}).get("gain"),
         **{name: round(value, 2) for name, value in (means | {"epochs": report["epochs"]}).items()},
     }
+
+
+def _shares_by_kind(report: dict[str, Any]) -> dict[str, float]:
+    """Return the share of the rollouts that each kind has got. Numbered sources of one kind count together."""
+    shares: dict[str, float] = defaultdict(float)
+    for name, category in report["categories"].items():
+        shares[name.split()[1]] += category["rollout_share"] or 0
+    return {kind: round(share, 3) for kind, share in shares.items()}
 
 
 def _with_trl(trial: Trial, model: Path, rows: list[Row], own: Path, prompt: float) -> dict[str, Any]:

@@ -13,12 +13,14 @@ from benchmarks.common import sources
 from benchmarks.common import tasks as real
 from benchmarks.common.sources import Row
 from benchmarks.quality.long_races import instructions, recall
+from benchmarks.quality.long_races.mixed_pools import kind_of, unlabelled, with_traps
 from benchmarks.quality.long_races.noisy import warm_up as with_words
 from benchmarks.quality.long_races.noisy import warm_up_in_bfloat16, with_dead_prompts
-from benchmarks.quality.long_races.rewards import same_result, same_text
+from benchmarks.quality.long_races.rewards import right_steps, same_result, same_result_or_coin, same_text
 from benchmarks.quality.long_races.skills import WARM_UP_STEPS, of_known_kinds, warm_up_rows
 from benchmarks.quality.long_races.supervised import cut_and_warmed_up
 from examples.arithmetic import chains
+from examples.arithmetic.mixture import CHAINS, mixture
 
 
 class Splits(NamedTuple):
@@ -41,6 +43,8 @@ class Task(NamedTuple):
     """Chooses the training prompts."""
     sampled_prompts: int = 400
     """Number of held-out prompts on which sampled accuracy and pass@8 are measured."""
+    kept_as: str = ""
+    """Name under which the warmed-up model is kept, which tasks may share."""
 
     def splits(self, folder: Path) -> Splits:
         whole = self.read(folder)
@@ -73,7 +77,7 @@ def spans(folder: Path) -> Splits:
     return Splits([row for rows in train for row in rows], tuning[:2400], proof[:2400], warm_up[:2000])
 
 
-def arithmetic(folder: Path) -> Splits:
+def arithmetic(folder: Path, prompts: int = 3072) -> Splits:
     """Return chains like those of `make run`."""
 
     def rows(split: chains.Split, count: int) -> list[Row]:
@@ -81,17 +85,20 @@ def arithmetic(folder: Path) -> Splits:
         return [one.row | _described(one) for one in drawn]
 
     heldout = rows("heldout", 1600)
-    return Splits(rows("train", 3072), heldout[:800], heldout[800:], [])
+    return Splits(rows("train", prompts), heldout[:800], heldout[800:], [])
 
 
-def noisy(folder: Path) -> Splits:
-    """Return the chains of `arithmetic`, for a model that writes random words between the steps."""
-    return arithmetic(folder)
+def for_mixtures(folder: Path) -> Splits:
+    """Return enough chains for twenty sources. The held-out ones are those of `noisy`, with other kinds."""
+    train, *others = arithmetic(folder, CHAINS)
+    return Splits(train, *([row | {"kind": kind_of(row)} for row in rows] for rows in others))
 
 
-def noisy_bfloat16(folder: Path) -> Splits:
-    """Return the chains of `noisy`. A warmed-up model is kept under the name of this function."""
-    return noisy(folder)
+def graded(folder: Path) -> Splits:
+    """Return the chains of `noisy`, with every running total in the gold answer."""
+    return Splits(
+        *([row | {"answer": f"{row['totals']} {row['answer']}"} for row in rows] for rows in arithmetic(folder))
+    )
 
 
 def facts(folder: Path) -> Splits:
@@ -109,8 +116,8 @@ def skills(folder: Path) -> Splits:
 
 
 def _described(chain: chains.Chain) -> Row:
-    hard_steps = sum(map(chains.Step.is_hard, chain.steps, chain.totals))
-    return {"kind": str(chain.level), "solution": chains.correct_demonstration(chain), "hard_steps": hard_steps}
+    solution, totals = chains.correct_demonstration(chain), " ".join(map(str, chain.totals[1:]))
+    return {"kind": str(chain.level), "solution": solution, "hard_steps": chain.hard_steps, "totals": totals}
 
 
 def first(count: int) -> Callable[[list[Row]], list[Row]]:
@@ -119,17 +126,23 @@ def first(count: int) -> Callable[[list[Row]], list[Row]]:
 
 SLOTS, CALLS = real.TASKS["slots"], real.TASKS["calls"]
 ARITHMETIC_MODEL = str(Path(chains.__file__).with_name("model"))
-SPANS = Task(spans, same_text, 14, warm_up=partial(cut_and_warmed_up, steps=200), pool=first(12_000))
-NOISY = Task(noisy, same_result, 110, ARITHMETIC_MODEL, with_words, sampled_prompts=32)
+SPANS = Task(spans, same_text, 14, warm_up=partial(cut_and_warmed_up, steps=200), pool=first(12_000), kept_as="spans")
+NOISY = Task(arithmetic, same_result, 110, ARITHMETIC_MODEL, with_words, sampled_prompts=32, kept_as="noisy")
+MIXTURE = NOISY._replace(read=for_mixtures)
+LEARNABLE_SOURCES = 20, 10, 5, 2
 SKILLS_WARM_UP = partial(cut_and_warmed_up, steps=WARM_UP_STEPS)
 TASKS = {
     "spans": SPANS,
     "arithmetic": Task(arithmetic, same_result, 80, ARITHMETIC_MODEL),
     "noisy": NOISY,
     "noisy_dead": NOISY._replace(pool=with_dead_prompts),
-    "noisy_bfloat16": NOISY._replace(read=noisy_bfloat16, warm_up=warm_up_in_bfloat16),
-    "recall": Task(facts, same_result, 16, ARITHMETIC_MODEL, recall.warm_up, sampled_prompts=64),
-    "skills": Task(skills, instructions.follows, 32, warm_up=SKILLS_WARM_UP, sampled_prompts=120),
+    "noisy_bfloat16": NOISY._replace(warm_up=warm_up_in_bfloat16, kept_as="noisy_bfloat16"),
+    "graded": NOISY._replace(read=graded, reward=right_steps),
+    **{f"mixture_{n}": MIXTURE._replace(pool=partial(mixture, learnable=n)) for n in LEARNABLE_SOURCES},
+    **{f"unlabelled_{n}": MIXTURE._replace(pool=partial(unlabelled, learnable=n)) for n in LEARNABLE_SOURCES},
+    "traps": MIXTURE._replace(pool=with_traps, reward=same_result_or_coin),
+    "recall": Task(facts, same_result, 16, ARITHMETIC_MODEL, recall.warm_up, sampled_prompts=64, kept_as="facts"),
+    "skills": Task(skills, instructions.follows, 32, warm_up=SKILLS_WARM_UP, sampled_prompts=120, kept_as="skills"),
     "instructions": Task(constraints, instructions.follows, 48, real.MODEL, sampled_prompts=24),
     "slots": Task(slots, SLOTS.reward, SLOTS.max_tokens, real.MODEL, sampled_prompts=64),
     "calls": Task(calls, CALLS.reward, CALLS.max_tokens, real.MODEL, sampled_prompts=64),

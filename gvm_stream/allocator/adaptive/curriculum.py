@@ -3,21 +3,26 @@
     signal      = E[p (1 - p)], plus the variance of graded rewards among successes and among failures
     preference  = the share that a prompt keeps + factor * (signal / tokens ** COST_POWER) ** exponent
 
-The strength is from 0 to 1, and follows the gain in signal per token that the preferences are expected to have.
+`source_shares.py` limits what whole sources get of both terms. The strength is from 0 to 1, and follows the gain in
+signal per token that the preferences are expected to have.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import numpy as np
 
+from gvm_stream.allocator.adaptive.source_shares import balanced, within_patience
+from gvm_stream.allocator.adaptive.sources import Label
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.policies.base import PromptStats
 from gvm_stream.allocator.selection.inclusion import capped_shares
 
 LEARNABLE = 0.01
-"""Pass rate down to which hard prompts keep their share. An estimate gets there after about a hundred failures."""
+"""Pass rate down to which hard prompts keep their share."""
 HARD_SHARE = 0.5
-"""Greatest share of the other draws that they take for this."""
+"""Greatest share of the other draws, and of their tokens, that they take for this."""
 COST_POWER = 0.75
 MIN_PREFERENCE, MAX_PREFERENCE = 0.02, 16.0
 """Bounds on the weight of a prompt, relative to the average one."""
@@ -29,16 +34,30 @@ STRENGTH_GAINS = 1.05, 1.25
 """Gains at which the curriculum begins, and at which it has its full strength."""
 
 
-def preferences(stats: PromptStats, strata: Ints, exponent: float) -> Floats:
+def preferences(stats: PromptStats, strata: Ints, exponent: float, labels: Sequence[Label] = ()) -> Floats:
     """Return the curriculum weights at full strength [B], whose mean is 1 in each stratum. A success counts the same in
     every task, whatever its reward."""
-    signal, as_hard = _signal(stats), _share_as_hard(stats, exponent)
-    value, found = (signal / (stats.cost + stats.group_cost / 2) ** COST_POWER) ** exponent, np.empty(len(signal))
+    signal, as_hard = _signal(stats, labels), _share_as_hard(stats, exponent)
+    cost = stats.cost + stats.group_cost / 2
+    value = (signal / cost**COST_POWER) ** exponent
+    room_to_learn = signal * (1 - stats.posterior.mean())
+    found = np.empty(len(signal))
     for own in (strata == stratum for stratum in np.unique(strata)):
+        own_labels = [label.take(own) for label in labels]
         kept = MIN_PREFERENCE + KEPT_SHARE * (signal[own] / signal[own].max()) ** exponent
-        more, most = np.maximum(as_hard[own] - kept, 0), HARD_SHARE * (1 - kept).sum()
-        kept += more * most / max(more.sum(), most)
-        found[own] = kept + capped_shares(value[own], (1 - kept).sum(), MAX_PREFERENCE - kept)
+
+        for_hard = np.maximum(as_hard[own] - kept, 0)
+        for label in own_labels:
+            for_hard = within_patience(for_hard, label)
+        price = np.maximum(cost[own] / np.average(cost[own], weights=value[own]), 1)
+        most = HARD_SHARE * (1 - kept).sum()
+        kept += for_hard * most / max(for_hard @ price, most)
+
+        left, room = (1 - kept).sum(), MAX_PREFERENCE - kept
+        by_value = capped_shares(value[own], left, room)
+        for label in own_labels:
+            by_value = capped_shares(balanced(by_value, room_to_learn[own], label), left, room)
+        found[own] = kept + by_value
     return found
 
 
@@ -47,10 +66,12 @@ def curriculum_weights(preferences: Floats, strength: float) -> Floats:
     return 1 + strength * (preferences - 1)
 
 
-def expected_gain(stats: PromptStats, preferences: Floats, reliability: float = 1.0) -> float:
+def expected_gain(
+    stats: PromptStats, preferences: Floats, reliability: float = 1.0, labels: Sequence[Label] = ()
+) -> float:
     """Return the signal per token of a draw by these preferences, relative to a uniform draw. The preferences follow
     the errors of the estimates too, so differences in signal count only by their `reliability`, from 0 to 1."""
-    signal = 1 + reliability * (np.average(preferences, weights=_signal(stats)) - 1)
+    signal = 1 + reliability * (np.average(preferences, weights=_signal(stats, labels)) - 1)
     return float(signal / np.average(preferences, weights=stats.cost))
 
 
@@ -60,8 +81,14 @@ def strength_at(gain: float) -> float:
     return round(float(np.interp(gain, STRENGTH_GAINS, (0, 1))), 2)
 
 
-def _signal(stats: PromptStats) -> Floats:
-    return np.minimum(stats.posterior.reward_variance() + (stats.grades.within if stats.grades else 0), MAX_SIGNAL)
+def _signal(stats: PromptStats, labels: Sequence[Label]) -> Floats:
+    """Among many dead sources, the estimates can take the prompts of a live one for all or nothing. It would then be
+    drawn too seldom to correct them, so the mixed groups that it has had count at once."""
+    variance, p = stats.posterior.reward_variance(), stats.posterior.mean()
+    if labels:
+        mixing = np.min([np.where(label.source > 0, label.mixing, np.inf) for label in labels], axis=0)
+        variance = np.maximum(variance, np.where(np.isfinite(mixing), np.minimum(mixing, 1), 0) * p * (1 - p))
+    return np.minimum(variance + (stats.grades.within if stats.grades else 0), MAX_SIGNAL)
 
 
 def _share_as_hard(stats: PromptStats, exponent: float) -> Floats:

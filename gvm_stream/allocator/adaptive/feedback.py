@@ -11,6 +11,7 @@ import numpy as np
 from gvm_stream.allocator.adaptive.dead_reward import Streak
 from gvm_stream.allocator.adaptive.missing_verdicts import GroupVerdicts, LackingPrompts
 from gvm_stream.allocator.adaptive.rule import TargetProgress
+from gvm_stream.allocator.adaptive.sources import SourceRecords
 from gvm_stream.allocator.adaptive.subsampling import WorkSums
 from gvm_stream.allocator.adaptive.variance import PromptEvidence, VarianceModel
 from gvm_stream.allocator.estimates.table import Estimates
@@ -87,6 +88,7 @@ class RuleFeedback(msgspec.Struct):
     work: WorkSums = WorkSums()
     """Variance and tokens of the recent batches."""
     streak: Streak = Streak()
+    sources: SourceRecords = msgspec.field(default_factory=SourceRecords)
 
     @property
     def missing_share(self) -> float:

@@ -30,6 +30,7 @@ from gvm_stream.allocator.adaptive.missing_verdicts import GroupVerdicts
 from gvm_stream.allocator.adaptive.rounds import coefficients_at_target, next_round, with_progress
 from gvm_stream.allocator.adaptive.rule import SLACK, Adaptive, Candidates, Forecast
 from gvm_stream.allocator.adaptive.short_pool import different_prompts, runs_short, size_factors
+from gvm_stream.allocator.adaptive.sources import Label, Sources, sources_of
 from gvm_stream.allocator.adaptive.subsampling import WorkSums
 from gvm_stream.allocator.adaptive.variance import PromptEvidence
 from gvm_stream.allocator.arrays import Bools, Floats, Ints
@@ -280,10 +281,16 @@ class AdaptivePlanner(GroupPlanner):
         return replace(stats, grades=None) if self.reward_levels().binary else stats
 
     def _preferences(self, stats: PromptStats, strata: Ints) -> Floats:
-        return self.policy.preferences(stats, strata)
+        return self.policy.preferences(stats, strata, self._labels(stats.prompts))
+
+    def _labels(self, prompts: Ints) -> list[Label]:
+        return [self.feedback.sources.of(sources) for sources in self._sources(prompts)]
+
+    def _sources(self, prompts: Ints) -> list[Sources]:
+        return sources_of(self.estimates.population.design, prompts) if self.settings.learns else []
 
     def _expected_gain(self, stats: PromptStats, preferences: Floats) -> float:
-        return expected_gain(stats, preferences, self.feedback.curriculum.reliability)
+        return expected_gain(stats, preferences, self.feedback.curriculum.reliability, self._labels(stats.prompts))
 
     @property
     def _many_verdicts_missing(self) -> bool:
@@ -374,6 +381,9 @@ class AdaptivePlanner(GroupPlanner):
             if not group.assisted
         ]
         self.feedback.curriculum.check(first_rounds)
+        unassisted = [(group.prompt, closed) for group, closed in groups if not group.assisted]
+        sources = self._sources(np.array([prompt for prompt, _ in unassisted], np.int64))
+        self.feedback.sources.observe(sources, [closed for _, closed in unassisted])
         work = [self._work(group, closed) for group, closed in groups if closed.members]
         self.feedback.work = self.feedback.work.after(work)
         if batch.relative_target:
