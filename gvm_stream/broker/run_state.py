@@ -434,7 +434,7 @@ class RunState(RunData):
             tell_result = self.allocator.take(rollout_id, attempt, outcome)
             reception, kept = tell_result.reception, tell_result.kept
             if kept and item is not None and isinstance(outcome, Scored):
-                self.categories.sampled(self.allocator.prompts.position[item.prompt])
+                self.categories.sampled(self.allocator.prompts.position[item.prompt], outcome)
                 if method:
                     method.rollout_scored(item, outcome)
                 if result.rejected:

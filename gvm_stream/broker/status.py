@@ -16,6 +16,7 @@ from gvm_stream.allocator.online import OnlineAllocator
 from gvm_stream.allocator.types import Disposition
 from gvm_stream.broker.contents import prompt_checksums
 from gvm_stream.broker.fingerprints.run import stored_models
+from gvm_stream.broker.history.categories import MAX_EXPORTED
 from gvm_stream.broker.history.report import build_report, environment
 from gvm_stream.broker.history.variance import shown_figures
 from gvm_stream.broker.parts import BrokerParts
@@ -193,7 +194,9 @@ def report(broker: BrokerParts, now: float) -> RunReport:
         allocation={
             **allocation(allocator),
             "variance": msgspec.to_builtins(state.record.variance.overall()),
-            "categories": state.categories.table(superseded=state.record.superseded >= 0),
+            "categories": state.categories.table(
+                superseded=state.record.superseded >= 0, within=allocator.monitor.graded_variances()
+            ),
         },
         costs=msgspec.to_builtins(state.costs),
         producer_shares={"verifier": producers.verifying_s / producers.connected_s if producers.connected_s else None},
@@ -291,7 +294,7 @@ def export(broker: BrokerParts, metrics: Metrics, now: float, elapsed: float) ->
     _export_difficulty(allocator, broker.producers.version, metrics)
     _export_census(allocator.census(), state.record.spent_tokens, metrics)
     metrics.set("gvm_prompts_effective", allocator.monitor.effective_prompts())
-    rows = state.categories.table()
+    rows = state.categories.table(most=MAX_EXPORTED)
     for key in ("prompt_share", "rollout_share", "accuracy"):
         known = {name: figure for name, row in rows.items() if (figure := row[key]) is not None}
         metrics.set_all(f"gvm_category_{key}", known)

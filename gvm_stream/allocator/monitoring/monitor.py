@@ -143,6 +143,12 @@ class Monitor:
         groups = self._planner.estimates.groups(np.arange(len(self._prompts.ids))).astype(np.float64)
         return float(groups.sum() ** 2 / max(groups @ groups, 1))
 
+    def graded_variances(self) -> dict[int, float]:
+        """Return `Grades.within` of the sampled prompts by position; nothing unless graded rewards are trained on."""
+        sampled = np.flatnonzero(self._planner.estimates.groups(np.arange(len(self._prompts.ids))))
+        grades = self._planner.grades(sampled)
+        return {} if grades is None else dict(zip(sampled.tolist(), grades.within.tolist(), strict=True))
+
     def explain(self, prompt: PromptId, groups: Iterable[OpenGroup], version: int) -> Explanation:
         return explain(prompt, self._planner, self._prompts, groups, version)
 

@@ -145,7 +145,7 @@ class StateByBatches(OldRunState):
             group.launch(result.rollout_id)
             group.record(index, outcome)
             allocator.estimates.rewards.paused = outcome.success is None
-            self.categories.sampled(position)
+            self.categories.sampled(position, outcome)
             if result.rejected:
                 self.rejected.observe(stored.prompt, result.rejected)
             if (result.rollout_id, result.attempt) in self._ended:  # the history has the earlier ones

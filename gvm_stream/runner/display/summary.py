@@ -16,7 +16,7 @@ from gvm_stream.config.dotted_keys import dotted
 from gvm_stream.config.recommended import departure
 from gvm_stream.errors import plain
 from gvm_stream.learner.checkpoints.best_model import best_state
-from gvm_stream.runner.display import allocation, terminal
+from gvm_stream.runner.display import allocation, sources, terminal
 from gvm_stream.runner.display.causes import causes
 from gvm_stream.runner.display.time_parts import time_parts
 from gvm_stream.stream.report.heldout_scores import (
@@ -53,6 +53,7 @@ def summary(report: RunReport, folder: Path, width: int = terminal.LINE_WIDTH, r
         *((cause.label, cause.text) for cause in causes(report, verdict)),
         *_remarks(report),
         *allocation.summary_rows(report),
+        *sources.summary_rows(report),
         *_training(report),
     ]
     lines = wrapped(verdict.text)

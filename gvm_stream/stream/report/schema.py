@@ -335,6 +335,20 @@ class CategoryReport(TypedDict):
     """Standard error of `reward`, clustered by prompt."""
     reward_before: NotRequired[float | None]
     """Its mean held-out reward before training."""
+    column: NotRequired[str | None]
+    """The label column; null for a training set. The categories of one column share no prompt."""
+    token_share: NotRequired[float | None]
+    """Its share of the tokens of the scored training rollouts. Like the figures below, it counts from when an older run
+    is resumed."""
+    rollouts: NotRequired[int]
+    """Number of its scored training rollouts."""
+    pass_rate: NotRequired[float | None]
+    """Share of these that are a success, over the whole run. Selection prefers its prompts with mixed outcomes."""
+    training_reward: NotRequired[float | None]
+    """Their mean reward."""
+    state: NotRequired[str | None]
+    """`solved` above a `pass_rate` of 0.9, `hopeless` below 0.1, and `active` in between or if graded rewards vary
+    within its groups. Null with fewer than ten rollouts."""
 
 
 class AllocationReport(TypedDict):
@@ -367,7 +381,7 @@ class AllocationReport(TypedDict):
     """Numbers of `visits` (groups), `rollouts`, `tokens` and `accepted` rollouts, for each bin from `low` to `high` of
     the expected pass rate."""
     categories: NotRequired[dict[str, CategoryReport]]
-    """The 64 largest categories, as `set NAME` or `COLUMN: VALUE`."""
+    """The 1,024 largest categories, as `set NAME` or `COLUMN: VALUE`."""
     effective_prompts: NotRequired[float]
     """Number of equally often sampled prompts that would be as diverse: (sum of groups)^2 / sum of groups^2."""
     variance: NotRequired[VarianceReport | None]

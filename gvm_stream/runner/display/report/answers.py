@@ -7,15 +7,17 @@ from collections import Counter
 
 from gvm_stream.broker.history.suspects import CAUSES, REPORTED
 from gvm_stream.broker.history.verdict import RunFinding, RunVerdict, verdict_of
-from gvm_stream.runner.display import allocation
+from gvm_stream.runner.display import allocation, sources
 from gvm_stream.runner.display.causes import causes
-from gvm_stream.runner.display.report.conclusions import Conclusion, Tone, allocation_helps, bottleneck
+from gvm_stream.runner.display.report.conclusions import NOT_MEASURED, Conclusion, Tone, allocation_helps, bottleneck
 from gvm_stream.runner.display.report.variance import variance_verdicts
 from gvm_stream.runner.display.terminal import counted
+from gvm_stream.stream.report.heldout_scores import measure_of
 from gvm_stream.stream.report.schema import RowToCheck, RunReport, rows_by_reason
 
 TONES: dict[RunFinding, Tone] = {RunFinding.IMPROVED: "good", RunFinding.WORSE: "bad"}
 SHOWN_ROWS, SHOWN_CHARACTERS = 3, 40
+WHY_ACTIVE = "Active ones have mixed outcomes to learn from; solved ones nearly always pass, and hopeless ones fail."
 NO_SAVING = "One run cannot tell what it would have cost without allocation. `gvm-stream compare FILE` measures that."
 
 
@@ -37,7 +39,9 @@ def learned(verdict: RunVerdict) -> Conclusion:
 def saved(report: RunReport) -> Conclusion:
     """A single run can measure signal and noise against its control groups, but not how fast it would have learned
     without allocation."""
-    gain, points = allocation_helps(report), []
+    is_uniform = report["allocation"]["policy"] == "uniform"
+    gain = allocation_helps(report) if is_uniform else _with_sources(allocation_helps(report), report)
+    points = [*gain.points]
     variance = allocation.overall_variance(report)
     if variance and variance.same_cost and (measured := allocation.measured(variance.same_cost)):
         points.append(f"The gradient's sampling variance was {measured} times that of uniform groups at the same cost.")
@@ -45,8 +49,25 @@ def saved(report: RunReport) -> Conclusion:
     if left_out := tokens.get("left_out"):
         share = left_out / (left_out + tokens["trained"])
         points.append(f"Subsampling spared the learner {share:.0%} of the tokens that had a gradient.")
-    is_uniform = report["allocation"]["policy"] == "uniform"
     return gain._replace(points=points, advice="" if is_uniform else NO_SAVING)
+
+
+def _with_sources(gain: Conclusion, report: RunReport) -> Conclusion:
+    """Add where the tokens of a mixture went. That is the answer if the gain is not known, as when so many prompts are
+    solved or hopeless that the control groups seldom have mixed rewards."""
+    mixture = next(iter(sources.mixtures(report)), None)
+    if mixture is None or not mixture.without_signal:
+        return gain
+    points = [f"{label}: {text}." for label, text in sources.by_state(mixture, measure_of(report))]
+    found = f"The data has {sources.overview(mixture)}. {WHY_ACTIVE}"
+    active = mixture.in_states("active")
+    # Where most sources are hardly sampled, those that have a state got more than their share by chance alone.
+    is_told = sources.prompt_share(mixture.in_states(None)) < sources.prompt_share(mixture.sources) / 2
+    if not (gain.answer == NOT_MEASURED and active and is_told):
+        return gain._replace(text=f"{gain.text} {found}", points=points)
+    tokens, prompts = sources.token_share(active), sources.prompt_share(active)
+    answer = f"Active sources got {tokens / prompts:.1f} times their share of the tokens"
+    return gain._replace(answer=answer, text=found, points=[*points, gain.text])
 
 
 def rows_to_check(report: RunReport) -> Conclusion:

@@ -18,6 +18,7 @@ from gvm_stream.runner.display.report.charts import (
     text,
 )
 from gvm_stream.runner.display.report.conclusions import selects_prompts
+from gvm_stream.runner.display.sources import heldout
 from gvm_stream.runner.display.terminal import share, with_margin
 from gvm_stream.stream.report.heldout_scores import Z95, measure_of
 from gvm_stream.stream.report.schema import RunReport
@@ -91,20 +92,13 @@ def _difficulty(report: RunReport) -> Chart:
 
 def category_rows(report: RunReport) -> list[tuple[str, ...]]:
     """Return each category with its shares of prompts and rollouts, and its first and last held-out score."""
+    rows: list[tuple[str, ...]] = []
     measure = measure_of(report)
-    first: Literal["reward_before", "accuracy_before"] = "reward_before" if measure == "reward" else "accuracy_before"
-    return [
-        (
-            name,
-            f"{100 * row['prompt_share']:.1f} %",
-            "-" if row["rollout_share"] is None else f"{100 * row['rollout_share']:.1f} %",
-            "-" if (before := row.get(first)) is None else share(before),
-            _score(row.get("reward"), row.get("reward_standard_error"))
-            if measure == "reward"
-            else _score(row["accuracy"], row["standard_error"]),
-        )
-        for name, row in report["allocation"].get("categories", {}).items()
-    ]
+    for name, row in report["allocation"].get("categories", {}).items():
+        before, after, error = heldout(row, measure)
+        rollouts = "-" if row["rollout_share"] is None else f"{100 * row['rollout_share']:.1f} %"
+        rows.append((name, f"{100 * row['prompt_share']:.1f} %", rollouts, share(before), score(after, error)))
+    return rows
 
 
 def _calibration(rows: list[dict[str, float]]) -> Chart:
@@ -115,6 +109,6 @@ def _calibration(rows: list[dict[str, float]]) -> Chart:
     return line_chart("Calibration", "pass rate expected before sampling", expected, series, note=note, shares=True)
 
 
-def _score(value: float | None, error: float | None) -> str:
+def score(value: float | None, error: float | None) -> str:
     """Return a score with its interval. Equal outcomes, as of a single prompt, give none."""
     return "-" if value is None else with_margin(value, Z95 * error) if error else share(value)

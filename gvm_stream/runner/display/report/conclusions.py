@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
+from gvm_stream.allocator.monitoring.gain import MIN_GROUPS
 from gvm_stream.stream.report.schema import RunReport
 
 TRAINER_BOUND, GENERATION_BOUND = 0.15, 0.4
@@ -20,6 +21,7 @@ VERIFIER_BOUND = 0.2
 bottleneck."""
 SMALL_GAIN = 1.2
 """Gain over uniform sampling up to which the choice of prompts counts as making little difference."""
+NOT_MEASURED = "Not measured"
 
 Tone = Literal["good", "bad", "unclear"]
 
@@ -58,8 +60,8 @@ def allocation_helps(report: RunReport) -> Conclusion:
     factor, low, high = gain["gain"], gain["low"], gain["high"]
     if factor is None or low is None or high is None:
         return Conclusion(
-            question, "Not measured", "unclear",
-            f"{visits} are too few to compare, or too few of them have mixed rewards.",
+            question, NOT_MEASURED, "unclear",
+            _why_no_gain(measure, gain["uniform_visits"]),
             "allocation.shadow_uniform sets the share of control groups.",
         )  # fmt: skip
     quantity = "reward variance" if measure == "signal" else "gradient precision"
@@ -94,6 +96,13 @@ def allocation_helps(report: RunReport) -> Conclusion:
         question, "No gain is shown", "unclear", f"{text} The interval includes 1.",
         "The interval narrows with the number of groups, and with a larger allocation.shadow_uniform.",
     )  # fmt: skip
+
+
+def _why_no_gain(measure: str, controls: int) -> str:
+    start = "The gain over uniform sampling is not measured: it takes"
+    if measure == "signal" and controls >= MIN_GROUPS:
+        return f"{start} {MIN_GROUPS} control groups with mixed rewards, and fewer of the run's {controls:,} had any."
+    return f"{start} {MIN_GROUPS} control groups or more, with mixed rewards, and the run had {controls:,} in all."
 
 
 def selects_prompts(report: RunReport) -> bool:

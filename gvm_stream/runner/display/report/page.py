@@ -33,6 +33,7 @@ from gvm_stream.runner.display.report.charts import Chart, Series
 from gvm_stream.runner.display.report.conclusions import allocation_helps, bottleneck
 from gvm_stream.runner.display.report.file import refusing_damage
 from gvm_stream.runner.display.report.objective import POINTS, implied
+from gvm_stream.runner.display.report.source_tables import source_tables
 from gvm_stream.runner.display.report.template import fill
 from gvm_stream.runner.display.report.thumbnails import thumbnail
 from gvm_stream.runner.display.report.variance import variance_charts, variance_verdicts
@@ -62,6 +63,7 @@ def render(report: RunReport, name: str, run: Path | None = None) -> str:
             report=report,
             extent=_extent(report),
             answers=answers(report),
+            source_tables=source_tables(report),
             main_charts=curves.main_curves(report) + main_allocation_charts(report),
             rows_to_check=_rows_to_check(report),
             **_samples(run or Path(config.run.dir), config),

@@ -1,0 +1,126 @@
+"""Which sources of a mixture got the tokens, and why. The summary and the report take their words from here.
+
+The sources are the training sets, or the values of one label column. Only their shares may be added up, because a
+prompt has a category in every column.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from gvm_stream.runner.display.terminal import share
+from gvm_stream.stream.report.heldout_scores import Measure, measure_of
+from gvm_stream.stream.report.schema import CategoryReport, RunReport
+
+WORDS = {"active": "active", "solved": "solved", "hopeless": "hopeless", None: "hardly sampled"}
+"""The states in the order in which they are shown."""
+NAMED, NAME_CHARACTERS = 3, 40
+"""Number of sources that a sentence names, and greatest length of a name in it."""
+
+
+class Source(NamedTuple):
+    name: str
+    state: str | None
+    prompt_share: float
+    token_share: float
+    row: CategoryReport
+
+
+class Mixture(NamedTuple):
+    column: str | None
+    sources: list[Source]
+    """Ordered by state, and then from the most tokens to the fewest."""
+
+    @property
+    def title(self) -> str:
+        return "training set" if self.column is None else _short(self.column)
+
+    def in_states(self, *states: str | None) -> list[Source]:
+        return [source for source in self.sources if source.state in states]
+
+    @property
+    def without_signal(self) -> float:
+        """Share of the prompts that are in sources with little to teach."""
+        return prompt_share(self.in_states("solved", "hopeless"))
+
+
+def prompt_share(sources: list[Source]) -> float:
+    return sum(source.prompt_share for source in sources)
+
+
+def token_share(sources: list[Source]) -> float:
+    return sum(source.token_share for source in sources)
+
+
+def mixtures(report: RunReport) -> list[Mixture]:
+    """Return each division of the prompts into several sources. The first sets apart the most prompts as solved or
+    hopeless, whatever tokens they got. An older report has none."""
+    columns: dict[str | None, list[Source]] = {}
+    for name, row in report["allocation"].get("categories", {}).items():
+        if (tokens := row.get("token_share")) is not None:
+            column = row["column"]
+            value = name.removeprefix("set " if column is None else f"{column}: ")
+            columns.setdefault(column, []).append(Source(value, row["state"], row["prompt_share"], tokens, row))
+    found = [
+        Mixture(column, sorted(sources, key=lambda one: ([*WORDS].index(one.state), -one.token_share)))
+        for column, sources in columns.items()
+        if len(sources) > 1
+    ]
+    return sorted(found, key=lambda one: (-round(one.without_signal, 6), len(one.sources)))
+
+
+def overview(mixture: Mixture) -> str:
+    covered = prompt_share(mixture.sources)
+    rest = f"; {percent(1 - covered)} of the prompts are in none of them" if covered < 0.995 else ""
+    return f"{len(mixture.sources):,} sources by {mixture.title}{rest}"
+
+
+def by_state(mixture: Mixture, measure: Measure) -> Iterator[tuple[str, str]]:
+    """Yield the number of sources in each state, and what they got and why."""
+    for state, word in WORDS.items():
+        if not (sources := mixture.in_states(state)):
+            continue
+        text = f"{percent(token_share(sources))} of the tokens for {percent(prompt_share(sources))} of the prompts"
+        if state:
+            text += f", {_outcomes(sources, measure)}"
+        names = [_with_heldout(source, measure) for source in sources[:NAMED]]
+        more = f" and {len(sources) - NAMED:,} more" if len(sources) > NAMED else ""
+        yield f"{len(sources):,} {word}", f"{text}: {', '.join(names)}{more}"
+
+
+def summary_rows(report: RunReport) -> Iterator[tuple[str, str]]:
+    for mixture in mixtures(report)[:1]:
+        yield "mixture", overview(mixture)
+        yield from ((f"  {label}", text) for label, text in by_state(mixture, measure_of(report)))
+
+
+def heldout(row: CategoryReport, measure: Measure) -> tuple[float | None, float | None, float | None]:
+    """Return the held-out score before training, the last one, and its standard error."""
+    if measure == "reward":
+        return row.get("reward_before"), row.get("reward"), row.get("reward_standard_error")
+    return row.get("accuracy_before"), row["accuracy"], row["standard_error"]
+
+
+def percent(part: float) -> str:
+    return "under 1%" if 0 < part < 0.01 else f"{part:.0%}"
+
+
+def _outcomes(sources: list[Source], measure: Measure) -> str:
+    rollouts = sum(source.row["rollouts"] for source in sources)
+    passed = sum((source.row["pass_rate"] or 0) * source.row["rollouts"] for source in sources)
+    reward = sum((source.row["training_reward"] or 0) * source.row["rollouts"] for source in sources)
+    text = f"at a pass rate of {passed / rollouts:.2f}"
+    return f"{text} and a mean reward of {share(reward / rollouts)}" if measure == "reward" else text
+
+
+def _with_heldout(source: Source, measure: Measure) -> str:
+    before, after, _ = heldout(source.row, measure)
+    if after is None:
+        return _short(source.name)
+    return f"{_short(source.name)} (held-out {'' if before is None else f'{share(before)} to '}{share(after)})"
+
+
+def _short(name: str) -> str:
+    """A page would show what is between backticks as a command."""
+    return (f"{name[:NAME_CHARACTERS]}…" if len(name) > NAME_CHARACTERS else name).replace("`", "'")
