@@ -24,8 +24,8 @@ MAX_FOLLOWED = 1024
 """Number of categories that are followed. Those with the most training prompts come first."""
 MAX_EXPORTED = 64
 """Number of categories that have metrics. A stored state that names no limit has followed only these."""
-MIN_ROLLOUTS = 10
-"""Number of rollouts from which a category has a state."""
+MIN_ROLLOUTS = 30
+"""Number of rollouts from which a category has a state. So many failures make a pass rate of 0.1 unlikely."""
 
 
 class Category(NamedTuple):

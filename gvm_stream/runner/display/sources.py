@@ -13,7 +13,7 @@ from gvm_stream.runner.display.terminal import share
 from gvm_stream.stream.report.heldout_scores import Measure, measure_of
 from gvm_stream.stream.report.schema import CategoryReport, RunReport
 
-WORDS = {"active": "active", "solved": "solved", "hopeless": "hopeless", None: "hardly sampled"}
+WORDS = {"active": "active", "solved": "solved", "hopeless": "hopeless", None: "unknown"}
 """The states in the order in which they are shown."""
 NAMED, NAME_CHARACTERS = 3, 40
 """Number of sources that a sentence names, and greatest length of a name in it."""
@@ -82,15 +82,15 @@ def by_state(mixture: Mixture, measure: Measure) -> Iterator[tuple[str, str]]:
         if not (sources := mixture.in_states(state)):
             continue
         text = f"{percent(token_share(sources))} of the tokens for {percent(prompt_share(sources))} of the prompts"
-        if state:
-            text += f", {_outcomes(sources, measure)}"
-        names = [_with_heldout(source, measure) for source in sources[:NAMED]]
-        more = f" and {len(sources) - NAMED:,} more" if len(sources) > NAMED else ""
-        yield f"{len(sources):,} {word}", f"{text}: {', '.join(names)}{more}"
+        text += f", {_outcomes(sources, measure)}" if state else ", too few rollouts to tell"
+        names = ", ".join(_named(source, measure) for source in sources[:NAMED])
+        rest = f", and {len(sources) - NAMED:,} more got {percent(token_share(sources[NAMED:]))}"
+        yield f"{len(sources):,} {word}", f"{text}; {names}{rest if len(sources) > NAMED else ''}"
 
 
 def summary_rows(report: RunReport) -> Iterator[tuple[str, str]]:
-    for mixture in mixtures(report)[:1]:
+    mixture = next(iter(mixtures(report)), None)
+    if mixture and any(source.state for source in mixture.sources):
         yield "mixture", overview(mixture)
         yield from ((f"  {label}", text) for label, text in by_state(mixture, measure_of(report)))
 
@@ -107,18 +107,25 @@ def percent(part: float) -> str:
 
 
 def _outcomes(sources: list[Source], measure: Measure) -> str:
-    rollouts = sum(source.row["rollouts"] for source in sources)
-    passed = sum((source.row["pass_rate"] or 0) * source.row["rollouts"] for source in sources)
-    reward = sum((source.row["training_reward"] or 0) * source.row["rollouts"] for source in sources)
-    text = f"at a pass rate of {passed / rollouts:.2f}"
-    return f"{text} and a mean reward of {share(reward / rollouts)}" if measure == "reward" else text
+    text = f"pass rate {_span([source.row['pass_rate'] for source in sources])}"
+    if measure == "reward":
+        text += f", mean reward {_span([source.row['training_reward'] for source in sources])}"
+    return text
 
 
-def _with_heldout(source: Source, measure: Measure) -> str:
+def _span(values: list[float | None]) -> str:
+    known = [value for value in values if value is not None]
+    low, high = share(min(known, default=None)), share(max(known, default=None))
+    return low if low == high else f"{low} to {high}"
+
+
+def _named(source: Source, measure: Measure) -> str:
+    text = f"{_short(source.name)} got {percent(source.token_share)}"
     before, after, _ = heldout(source.row, measure)
     if after is None:
-        return _short(source.name)
-    return f"{_short(source.name)} (held-out {'' if before is None else f'{share(before)} to '}{share(after)})"
+        return text
+    start = "" if before is None else f"{share(before)} to "
+    return f"{text} (held-out {start}{share(after)})"
 
 
 def _short(name: str) -> str:

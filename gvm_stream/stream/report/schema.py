@@ -348,7 +348,7 @@ class CategoryReport(TypedDict):
     """Their mean reward."""
     state: NotRequired[str | None]
     """`solved` above a `pass_rate` of 0.9, `hopeless` below 0.1, and `active` in between or if graded rewards vary
-    within its groups. Null with fewer than ten rollouts."""
+    within its groups. Null with fewer than 30 rollouts."""
 
 
 class AllocationReport(TypedDict):

@@ -78,15 +78,15 @@ def test_each_category_has_its_tokens_and_outcomes_as_sampled(shares):
 @pytest.mark.parametrize(
     ("successes", "rollouts", "within", "state"),
     [
-        (0, 9, {}, None),
-        (0, 10, {}, "hopeless"),
-        (1, 20, {}, "hopeless"),
-        (3, 20, {}, "active"),
-        (17, 20, {}, "active"),
-        (19, 20, {}, "solved"),
-        (20, 20, {0: 0.01, 3: 0.25}, "solved"),
-        (20, 20, {0: 0.25}, "active"),
-        (0, 20, {0: 0.25}, "active"),
+        (0, 29, {}, None),
+        (0, 30, {}, "hopeless"),
+        (3, 40, {}, "hopeless"),
+        (5, 40, {}, "active"),
+        (35, 40, {}, "active"),
+        (37, 40, {}, "solved"),
+        (40, 40, {0: 0.01, 3: 0.25}, "solved"),
+        (40, 40, {0: 0.25}, "active"),
+        (0, 40, {0: 0.25}, "active"),
     ],
 )
 def test_the_state_follows_the_pass_rate_unless_graded_rewards_vary(successes, rollouts, within, state):

@@ -32,10 +32,10 @@ MIXTURE = {
 }
 ROWS = [
     ("mixture", "4 sources by kind"),
-    ("  2 active", "70% of the tokens for 20% of the prompts, at a pass rate of 0.40: "
-                   "words (held-out 0.250 to 0.500), sums"),
-    ("  1 solved", "5% of the tokens for 20% of the prompts, at a pass rate of 0.98: easy"),
-    ("  1 hopeless", "25% of the tokens for 60% of the prompts, at a pass rate of 0.00: hard"),
+    ("  2 active", "70% of the tokens for 20% of the prompts, pass rate 0.300 to 0.500; "
+                   "words got 40% (held-out 0.250 to 0.500), sums got 30%"),
+    ("  1 solved", "5% of the tokens for 20% of the prompts, pass rate 0.980; easy got 5%"),
+    ("  1 hopeless", "25% of the tokens for 60% of the prompts, pass rate 0.000; hard got 25%"),
 ]  # fmt: skip
 
 
@@ -55,7 +55,7 @@ def test_without_a_gain_the_card_says_where_the_tokens_went_and_claims_no_saving
     card = saved(run_on(MIXTURE))
     assert card.answer == "Active sources got 3.5 times their share of the tokens"
     assert (card.tone, card.advice) == ("unclear", NO_SAVING)
-    assert "8 control groups with mixed rewards, and fewer of the run's 47 had any" in card.points[3]
+    assert "8 control groups with mixed rewards, and the run had fewer among its 47" in card.points[3]
 
 
 def test_a_measured_gain_stays_the_answer():
@@ -79,6 +79,10 @@ def test_uniform_sampling_gets_no_credit_for_long_responses():
 )
 def test_sources_that_show_nothing_are_no_answer(changed):
     assert saved(run_on(MIXTURE | changed)).answer == "Not measured"
+
+
+def test_the_summary_of_a_short_probe_has_no_sources():
+    assert not list(summary_rows(run_on({name: row | {"state": None} for name, row in MIXTURE.items()})))
 
 
 def test_the_column_that_sets_apart_the_most_prompts_is_told_and_all_have_tables():
@@ -108,7 +112,8 @@ def test_hundreds_of_sources_take_a_few_lines():
     content = run_on({f"kind: {n}": source("hopeless", 1 / 400, 1 / 400, 0.0) for n in range(300)})
     assert [text for _, text in summary_rows(content)] == [
         "300 sources by kind; 25% of the prompts are in none of them",
-        "75% of the tokens for 75% of the prompts, at a pass rate of 0.00: 0, 1, 2 and 297 more",
+        "75% of the tokens for 75% of the prompts, pass rate 0.000; "
+        "0 got under 1%, 1 got under 1%, 2 got under 1%, and 297 more got 74%",
     ]
     (table,) = source_tables(content)
     assert (len(table.rows), len(table.folded)) == (OPEN_ROWS, 300 - OPEN_ROWS)
@@ -120,7 +125,9 @@ def test_a_run_that_is_judged_by_its_reward_shows_rewards():
     graded.evaluated(result, 1.0, TokenAccount())
     rewards = {"training_reward": -2.5, "reward_before": -3.0, "reward": -2.0}
     content = run_on(MIXTURE | {"kind: hard": MIXTURE["kind: hard"] | rewards}, graded)
-    assert dict(summary_rows(content))["  1 hopeless"].endswith("reward of -2.500: hard (held-out -3.000 to -2.000)")
+    assert dict(summary_rows(content))["  1 hopeless"].endswith(
+        "reward -2.500; hard got 25% (held-out -3.000 to -2.000)"
+    )
     assert source_tables(content)[0].rows[-1].cells[-3:] == ["-2.500", "-3.000", "-2.000"]
 
 

@@ -101,7 +101,7 @@ def allocation_helps(report: RunReport) -> Conclusion:
 def _why_no_gain(measure: str, controls: int) -> str:
     start = "The gain over uniform sampling is not measured: it takes"
     if measure == "signal" and controls >= MIN_GROUPS:
-        return f"{start} {MIN_GROUPS} control groups with mixed rewards, and fewer of the run's {controls:,} had any."
+        return f"{start} {MIN_GROUPS} control groups with mixed rewards, and the run had fewer among its {controls:,}."
     return f"{start} {MIN_GROUPS} control groups or more, with mixed rewards, and the run had {controls:,} in all."
 
 
