@@ -38,7 +38,7 @@ class Category(NamedTuple):
         return f"set {self.value}" if self.column is None else f"{self.column}: {self.value}"
 
 
-class Outcomes(msgspec.Struct):
+class RolloutSums(msgspec.Struct):
     """Sums over scored training rollouts."""
 
     rollouts: int = 0
@@ -71,7 +71,7 @@ class CategoryShares:
         self._total = 0
         self._rollouts: Counter[str] = Counter()
         self._tokens = 0
-        self._outcomes: dict[str, Outcomes] = defaultdict(Outcomes)
+        self._outcomes: dict[str, RolloutSums] = defaultdict(RolloutSums)
         """Like `_tokens`, they lack the rollouts of a stored state that has only counted them."""
         self._heldout: dict[str, tuple[float, float]] = {}
         """Accuracy and its standard error in the last complete evaluation."""
@@ -117,7 +117,7 @@ class CategoryShares:
         rows: dict[str, CategoryReport] = {}
         for category, size in sorted(self._sizes.most_common(most), key=lambda pair: pair[0].name):
             name = category.name
-            seen = self._outcomes.get(name, Outcomes())
+            seen = self._outcomes.get(name, RolloutSums())
             accuracy, error = self._heldout.get(name, (None, None))
             reward_before, reward, reward_error = self._rewards.get(name, (None, None, None))
             rows[name] = {
@@ -156,7 +156,7 @@ class CategoryShares:
         self._limit = state.get("limit", MAX_EXPORTED if self._total else MAX_FOLLOWED)
         vars(self).pop("_sizes", None)
         self._tokens = state.get("tokens", 0)
-        self._outcomes = defaultdict(Outcomes, msgspec.convert(state.get("outcomes", {}), dict[str, Outcomes]))
+        self._outcomes = defaultdict(RolloutSums, msgspec.convert(state.get("outcomes", {}), dict[str, RolloutSums]))
         self._heldout = {name: tuple(pair) for name, pair in state.get("heldout", {}).items()}
         self._before = dict(state.get("before", {}))
         self._rewards = {name: tuple(one) for name, one in state.get("rewards", {}).items()}

@@ -19,7 +19,7 @@ NAMED, NAME_CHARACTERS = 3, 40
 """Number of sources that a sentence names, and greatest length of a name in it."""
 
 
-class Source(NamedTuple):
+class DataSource(NamedTuple):
     name: str
     state: str | None
     prompt_share: float
@@ -29,14 +29,14 @@ class Source(NamedTuple):
 
 class Mixture(NamedTuple):
     column: str | None
-    sources: list[Source]
+    sources: list[DataSource]
     """Ordered by state, and then from the most tokens to the fewest."""
 
     @property
     def title(self) -> str:
         return "training set" if self.column is None else _short(self.column)
 
-    def in_states(self, *states: str | None) -> list[Source]:
+    def in_states(self, *states: str | None) -> list[DataSource]:
         return [source for source in self.sources if source.state in states]
 
     @property
@@ -45,23 +45,23 @@ class Mixture(NamedTuple):
         return prompt_share(self.in_states("solved", "hopeless"))
 
 
-def prompt_share(sources: list[Source]) -> float:
+def prompt_share(sources: list[DataSource]) -> float:
     return sum(source.prompt_share for source in sources)
 
 
-def token_share(sources: list[Source]) -> float:
+def token_share(sources: list[DataSource]) -> float:
     return sum(source.token_share for source in sources)
 
 
 def mixtures(report: RunReport) -> list[Mixture]:
     """Return each division of the prompts into several sources. The first sets apart the most prompts as solved or
     hopeless, whatever tokens they got. An older report has none."""
-    columns: dict[str | None, list[Source]] = {}
+    columns: dict[str | None, list[DataSource]] = {}
     for name, row in report["allocation"].get("categories", {}).items():
         if (tokens := row.get("token_share")) is not None:
             column = row["column"]
             value = name.removeprefix("set " if column is None else f"{column}: ")
-            columns.setdefault(column, []).append(Source(value, row["state"], row["prompt_share"], tokens, row))
+            columns.setdefault(column, []).append(DataSource(value, row["state"], row["prompt_share"], tokens, row))
     found = [
         Mixture(column, sorted(sources, key=lambda one: ([*WORDS].index(one.state), -one.token_share)))
         for column, sources in columns.items()
@@ -106,7 +106,7 @@ def percent(part: float) -> str:
     return "under 1%" if 0 < part < 0.01 else f"{part:.0%}"
 
 
-def _outcomes(sources: list[Source], measure: Measure) -> str:
+def _outcomes(sources: list[DataSource], measure: Measure) -> str:
     text = f"pass rate {_span([source.row['pass_rate'] for source in sources])}"
     if measure == "reward":
         text += f", mean reward {_span([source.row['training_reward'] for source in sources])}"
@@ -119,7 +119,7 @@ def _span(values: list[float | None]) -> str:
     return low if low == high else f"{low} to {high}"
 
 
-def _named(source: Source, measure: Measure) -> str:
+def _named(source: DataSource, measure: Measure) -> str:
     text = f"{_short(source.name)} got {percent(source.token_share)}"
     before, after, _ = heldout(source.row, measure)
     if after is None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from gvm_stream.runner.display.report.census import score
-from gvm_stream.runner.display.sources import WORDS, Mixture, Source, heldout, mixtures
+from gvm_stream.runner.display.sources import WORDS, DataSource, Mixture, heldout, mixtures
 from gvm_stream.runner.display.terminal import share
 from gvm_stream.stream.report.heldout_scores import Measure, measure_of
 from gvm_stream.stream.report.schema import RunReport
@@ -49,7 +49,7 @@ def _table(mixture: Mixture, measure: Measure) -> SourceTable:
     return SourceTable(mixture.title, header, rows[:OPEN_ROWS], rows[OPEN_ROWS:])
 
 
-def _figures(source: Source, measure: Measure) -> dict[str, str]:
+def _figures(source: DataSource, measure: Measure) -> dict[str, str]:
     before, after, error = heldout(source.row, measure)
     return {
         "prompts": f"{100 * source.prompt_share:.1f} %",
