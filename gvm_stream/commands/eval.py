@@ -27,6 +27,7 @@ from msgspec.structs import replace
 from gvm_stream.allocator.statistics.reward_scale import RewardFloor
 from gvm_stream.broker.evaluation.heldout_rounds import EvalRound
 from gvm_stream.broker.history.rows import set_row
+from gvm_stream.broker.resume.allowed_changes import read_config
 from gvm_stream.commands.eval_weights import as_whole_model, with_weights
 from gvm_stream.common.processes.event_loop import run_process
 from gvm_stream.config import Config
@@ -50,6 +51,7 @@ from gvm_stream.stream.protocol.image_client import with_local_images
 from gvm_stream.stream.report.diagnosis import lost_rewards
 from gvm_stream.stream.report.heldout_scores import choose_measure
 from gvm_stream.tasks.data.added_rows import held_out_as_stored
+from gvm_stream.tasks.data.inherited_split import AncestorPrompts, ancestor_prompts
 from gvm_stream.tasks.data.judged_groups import grouped_parts
 from gvm_stream.tasks.data.prompt_store import left_out, load_prompt_set, samples_heldout
 from gvm_stream.tasks.data.prompts import Prompt, PromptSet, measured
@@ -88,6 +90,12 @@ def _without_added_rows(prompts: PromptSet, config: Config, folder: Path) -> Pro
     return prompts
 
 
+def _ancestors(folder: Path | None, config: Config) -> AncestorPrompts:
+    """Return what the run in `folder` has inherited its split from, whichever model is evaluated."""
+    stored = read_config(folder / "config.json") if folder else None
+    return ancestor_prompts((stored or config).model.path)
+
+
 def _evaluate(
     config: Config, run: Config, checkpoint: Path | None, folder: Path | None, scratch: Path, *, as_json: bool
 ) -> str:
@@ -105,16 +113,19 @@ def _evaluate(
         # A renderer is chosen by the name of the model, so a checkpoint gets that of the model it was made from.
         run = run if token_ids(run.model.source) == token_ids(config.model.source) else config
         check_tools(run)
+    ancestors = _ancestors(folder, run)
     if config.environment.id:
         prompts = prepare_tasks(run, tokenizer, end_tokens=end_tokens)
     elif config.data.images:
         from gvm_stream.commands.eval_images import new_prompts, stored_prompts
 
         stored = stored_prompts(folder, run, config.model.source) if folder else None
-        prompts = stored or new_prompts(config, end_tokens, scratch)
+        prompts = stored or new_prompts(config, end_tokens, scratch, ancestors)
         config = replace(config, run=replace(config.run, dir=str(folder if stored else scratch)))
     else:
-        prompts = prepare_prompts(data_with_tools(config), tokenizer, end_tokens=end_tokens, verifier=config.verifier)
+        prompts = prepare_prompts(
+            data_with_tools(config), tokenizer, end_tokens=end_tokens, verifier=config.verifier, ancestors=ancestors
+        )
         prompts = _without_added_rows(prompts, config, folder) if folder else prompts
     if not prompts.heldout:
         key = "environment.heldout_args" if config.environment.id else "data.heldout"

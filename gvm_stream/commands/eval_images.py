@@ -11,6 +11,7 @@ from gvm_stream.errors import DataError
 from gvm_stream.models.identity import token_ids
 from gvm_stream.models.tokens import load_tokenizer
 from gvm_stream.tasks.data.chat_template import PromptEncoder
+from gvm_stream.tasks.data.inherited_split import AncestorPrompts
 from gvm_stream.tasks.data.prepare import prepare_prompts
 from gvm_stream.tasks.data.prompt_store import describe_bad_rows, load_prompt_set
 from gvm_stream.tasks.data.prompts import PromptSet
@@ -28,13 +29,19 @@ def stored_prompts(run: Path, config: Config, model: str) -> PromptSet | None:
     return load_prompt_set(prepared) if usable else None
 
 
-def new_prompts(config: Config, end_tokens: tuple[int, ...], folder: Path) -> PromptSet:
+def new_prompts(config: Config, end_tokens: tuple[int, ...], folder: Path, ancestors: AncestorPrompts) -> PromptSet:
     """Prepare prompts and store their images in `folder`. Training rows are read only if some of them are held out."""
     data, model, store = data_with_tools(config), config.model.source, ImageStore(folder / IMAGES)
     tokenizer = load_tokenizer(model, chat_template=data.chat_template)
     if not (sources := prompt_sources(data, "heldout")):
         return prepare_prompts(
-            data, tokenizer, end_tokens=end_tokens, verifier=config.verifier, store=store, source=model
+            data,
+            tokenizer,
+            end_tokens=end_tokens,
+            verifier=config.verifier,
+            store=store,
+            source=model,
+            ancestors=ancestors,
         )
     encoder = PromptEncoder(tokenizer, data, end_tokens, model)
     sets = [SourceRows(source, config.verifier, "heldout", encoder, store) for source in sources]

@@ -34,9 +34,14 @@ def model_at(name: str) -> str:
 def is_in_other_run(source: str, run: Path) -> bool:
     """Return whether the files of a model lie in another run than `run`, or are reached through one. That run may
     delete or replace them."""
+    return any(other != run.resolve() for other in runs_above(source))
+
+
+def runs_above(source: str) -> list[Path]:
+    """Return the runs in which the files of a model lie, or through which they are reached."""
     if not os.path.isdir(source):
-        return False
+        return []
     folder = Path(os.path.abspath(source))
     paths = [folder, *(file.resolve() for file in folder.iterdir())]
     above = {parent for path in paths for parent in path.parents}
-    return any(is_run(parent) and parent.resolve() != run.resolve() for parent in above)
+    return sorted({parent.resolve() for parent in above if is_run(parent)})

@@ -18,7 +18,16 @@ import msgspec
 from gvm_stream.broker.fingerprints.fingerprint import file_checksum
 from gvm_stream.broker.resume.allowed_changes import SPOOL, read_config
 from gvm_stream.common.files import checkpoint_folders
-from gvm_stream.common.kept_models import INPUTS, KEPT, kept_folder, kept_model
+from gvm_stream.common.kept_models import (
+    ANCESTORS,
+    INPUTS,
+    KEPT,
+    ORIGIN,
+    ModelOrigin,
+    kept_folder,
+    kept_model,
+    kept_origin,
+)
 from gvm_stream.config import Config
 from gvm_stream.config.file import with_models
 from gvm_stream.errors import StreamError
@@ -26,23 +35,14 @@ from gvm_stream.learner.checkpoints.links import link_or_copy
 from gvm_stream.models.dtypes import has_16_bits
 from gvm_stream.models.files import ADAPTER, RECORD, base_of, is_adapter, read_settings
 from gvm_stream.models.in_runs import is_in_other_run, model_at
+from gvm_stream.runner.ancestors import prompt_files
 from gvm_stream.runner.export import write_model
-
-ORIGIN = ".origin"
-"""File in a copy with its `ModelOrigin`."""
-
-
-class ModelOrigin(msgspec.Struct, frozen=True):
-    path: str
-    checksum: str
 
 
 def origin_of(path: str) -> ModelOrigin:
     """Return where a model comes from. For a copy, that is what it was made of."""
     folder = Path(model_at(path))
-    with suppress(OSError, msgspec.DecodeError):
-        return msgspec.json.decode((folder / ORIGIN).read_bytes(), type=ModelOrigin)
-    return ModelOrigin(str(folder), file_checksum(folder, model=True))
+    return kept_origin(folder) or ModelOrigin(str(folder), file_checksum(folder, model=True))
 
 
 def with_kept_models(config: Config, run: Path) -> Config:
@@ -122,6 +122,13 @@ def _link(source: str, folder: Path) -> None:
             shutil.copytree(path, folder / path.name)
 
 
+def _link_prompts(source: str, folder: Path) -> None:
+    """Keep what the model was trained and evaluated on. A run replaces its prompts as a whole, so a link is safe."""
+    for number, file in enumerate(prompt_files(source)):
+        folder.mkdir(exist_ok=True)
+        link_or_copy(file, folder / f"{number}.msgpack")
+
+
 def _keep(source: str, target: Path, write: Callable[[str, Path], None]) -> None:
     """Make the copy `target`, which is either complete or not there at all."""
     partial_copy = target.with_name(f".partial-{target.name}")
@@ -132,6 +139,7 @@ def _keep(source: str, target: Path, write: Callable[[str, Path], None]) -> None
             shutil.rmtree(partial_copy, ignore_errors=True)
             origin = origin_of(source)
             write(source, partial_copy)
+            _link_prompts(source, partial_copy / ANCESTORS)
             (partial_copy / ORIGIN).write_bytes(msgspec.json.encode(origin))
             os.stat(source)  # a checkpoint is renamed before it is deleted, so no file was missed if it is still there
             partial_copy.rename(target)

@@ -18,6 +18,7 @@ from typing import Any
 
 import numpy as np
 
+from gvm_stream.common.kept_models import kept_origin
 from gvm_stream.config import Config
 from gvm_stream.config.data import DataSection, prompt_sources
 from gvm_stream.errors import GvmStreamError
@@ -46,8 +47,9 @@ def trained_files(config: Config, run: Path, source: str = "") -> Files:
     files = description(source, data.chat_template)
     chat = data.format == "chat" and not config.environment.id
     sets = {one.name: one.data for one in prompt_sources(data, "train")}
+    origin = kept_origin(Path(config.model.source))
     record: dict[str, Any] = {
-        "base_model": config.model.source,
+        "base_model": origin.path if origin else config.model.source,
         "environment": config.environment.id,
         "format": "chat" if config.environment.id else data.format,
         **_by_set("system", {name: one.system if chat else "" for name, one in sets.items()}),

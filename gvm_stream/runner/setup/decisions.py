@@ -24,7 +24,8 @@ from gvm_stream.config.rules.engine import kept_message_mib, needs_bfloat16_on_v
 from gvm_stream.config.verifier import MODEL_KINDS, used_kinds
 from gvm_stream.config.wording import Wording
 from gvm_stream.errors import DataError
-from gvm_stream.models.files import ADAPTER, read_settings, with_revision
+from gvm_stream.models.files import ADAPTER, read_settings, require_cached, with_revision
+from gvm_stream.runner.ancestors import prompt_files
 from gvm_stream.runner.forecast import forecast
 from gvm_stream.runner.preflight import preflight
 from gvm_stream.runner.setup.adapters import decide_quantized, decide_updates
@@ -66,12 +67,14 @@ if TYPE_CHECKING:
 def decide(model: str, data: str, overrides: AnyOverrides = (), *, out: Path = Path("run.toml")) -> Draft:
     """Return the configuration for a model and a data set, as it would be written to `out`. Nothing is written or
     printed. The values of `overrides` are final, and errors are in their wording."""
-    import torch
-
     if out.parent != Path():  # relative paths would be taken for those of its folder
         model, data = (str(Path(name).absolute()) if os.path.exists(name) else name for name in (model, data))
     draft = Draft(str(out), overrides)
     source = with_revision(model, str(draft.given("model.revision")))
+    require_cached(source)  # before the slow imports
+
+    import torch
+
     tokenizer = load_tokenizer(source, chat_template=str(draft.given("data.chat_template")))
     shape = shape_of(source)
     size, tiny = shape.parameters, shape.parameters < TINY
@@ -123,7 +126,8 @@ def decide(model: str, data: str, overrides: AnyOverrides = (), *, out: Path = P
     train, heldout = survey.split_sizes(config.data.heldout_share)
     length = min(_mean_tokens(tokenizer, prompts) + survey.image_tokens, config.data.max_prompt_tokens)
     work = estimate_workload(config, prompts=train, prompt_tokens=length, size=size, gpu=gpus > 0, batch_s=batch_s)
-    decide_evaluation(draft, work, [] if config.environment.id else heldout)
+    inherits_split = config.data.holds_out_share and prompt_files(source)
+    decide_evaluation(draft, work, [] if config.environment.id or inherits_split else heldout)
 
     if (mebibytes := kept_message_mib(draft.config())) > config.stream.max_message_mib:
         draft.decide("stream.max_message_mib", mebibytes, "holds a group with the tokens that sampling has kept")

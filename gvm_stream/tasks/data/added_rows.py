@@ -41,7 +41,7 @@ def extended(stored: PromptSet, fresh: PromptSet, data: DataSection) -> PromptSe
         stored,
         train=stored.train + added,
         bad_rows=(*of_heldout, *fresh.bad_rows, *(_left_out(prompt, twin) for prompt, twin in twins.items())),
-        trained_on=count_trained_on(stored.train + added, stored.heldout, data),
+        trained_on=max(stored.trained_on, count_trained_on(stored.train + added, stored.heldout, data)),
         earlier_sizes=(*stored.earlier_sizes, len(stored.train)) if added else stored.earlier_sizes,
         unnamed_set=unnamed_set,
     )
@@ -69,16 +69,27 @@ def counterparts(stored: Sequence[Prompt], fresh: Sequence[Prompt]) -> dict[str,
 def _content(stored: Sequence[Prompt], fresh: Sequence[Prompt]) -> Callable[[Prompt], object]:
     """Return a function that gives what a row asks and how it is judged. Tokens do not count, since a chat template
     may show the date, nor do columns that only one side has, since the reward may take others now."""
-    names = {name for one in stored for name in _columns(one)} & {name for one in fresh for name in _columns(one)}
+    names = shared_columns(stored, fresh)
 
     def content(prompt: Prompt) -> object:
-        columns = json.dumps({name: one for name, one in _columns(prompt).items() if name in names}, sort_keys=True)
-        return prompt.text, prompt.answer, prompt.verifier, prompt.solution, columns
+        return prompt.text, prompt.answer, prompt.verifier, prompt.solution, columns_among(prompt, names)
 
     return content
 
 
-def _columns(prompt: Prompt) -> dict[str, Any]:
+def shared_columns(first: Sequence[Prompt], second: Sequence[Prompt]) -> set[str]:
+    of_first = {name for prompt in first for name in comparable_columns(prompt)}
+    return of_first.intersection(name for prompt in second for name in comparable_columns(prompt))
+
+
+def columns_among(prompt: Prompt, names: set[str]) -> str:
+    """Return those of a prompt's columns that have these names, as JSON."""
+    return json.dumps({name: one for name, one in comparable_columns(prompt).items() if name in names}, sort_keys=True)
+
+
+def comparable_columns(prompt: Prompt) -> dict[str, Any]:
+    """Return the columns of a prompt in a form that is the same in every run."""
+
     def comparable(found: dict[str, Any]) -> object:
         if found.get(TAG) == "image":  # the run may have moved
             return PurePath(found["value"]).name

@@ -12,8 +12,10 @@ import numpy as np
 from gvm_stream.config import Config, DataSection
 from gvm_stream.config.data import LAYOUT_KEYS
 from gvm_stream.errors import ConfigError, DataError
+from gvm_stream.tasks.data.added_rows import columns_among
 from gvm_stream.tasks.data.chat_template import PromptEncoder
 from gvm_stream.tasks.data.features import with_estimates
+from gvm_stream.tasks.data.inherited_split import Identity, ancestor_prompts, split_by
 from gvm_stream.tasks.data.prompt_store import describe_bad_rows
 from gvm_stream.tasks.data.prompts import BadRow, Prompt, PromptSet
 from gvm_stream.tasks.data.row_check import Problem, length_problem, shown_text
@@ -23,6 +25,13 @@ from gvm_stream.tasks.environments.start import read_tasks
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
+
+ACROSS_RUNS: tuple[Identity, ...] = (
+    lambda prompt: (prompt.text, prompt.answer),
+    lambda prompt: columns_among(prompt, {"key"}),
+    lambda prompt: columns_among(prompt, {"key", "split", "task"}),
+)
+"""The ways of `_identities` for the stored prompts of another run."""
 
 
 def prepare_tasks(config: Config, tokenizer: PreTrainedTokenizerBase, *, end_tokens: tuple[int, ...]) -> PromptSet:
@@ -44,6 +53,9 @@ def prepare_tasks(config: Config, tokenizer: PreTrainedTokenizerBase, *, end_tok
     train = list(_prompts(config, encoder, "train", tasks.train, bad_rows))
     heldout = list(_prompts(config, encoder, "heldout", tasks.heldout, bad_rows))
     same = _identities(tasks)
+    inherited = split_by(ACROSS_RUNS, train + heldout, ancestor_prompts(config.model.source))
+    by_hash: set[str] = set()
+    known_heldout = sum(prompt.id in inherited.trained for prompt in heldout)
     taken = {same[prompt.id]: prompt.id for prompt in heldout}
     leaves_nothing = all(same[prompt.id] in taken for prompt in train)
     one_task = len({same[prompt.id] for prompt in train}) == 1
@@ -52,7 +64,9 @@ def prepare_tasks(config: Config, tokenizer: PreTrainedTokenizerBase, *, end_tok
     elif train and (leaves_nothing or not tasks.heldout):
         detail = "the evaluation set has every training task, so data.heldout_share of these is held out instead"
         bad_rows += [_left_out(prompt, detail) for prompt in heldout]
-        share = _share(train, same, config.data.heldout_share)
+        by_hash = _share(train, same, config.data.heldout_share)
+        share = inherited.share_of(train, by_hash)
+        known_heldout = 0
         heldout = [msgspec.structs.replace(p, id=p.id.replace("train", "heldout")) for p in train if p.id in share]
         taken = {same[name]: name.replace("train", "heldout") for name in share}
         train = [prompt for prompt in train if prompt.id not in share]
@@ -60,7 +74,7 @@ def prepare_tasks(config: Config, tokenizer: PreTrainedTokenizerBase, *, end_tok
     bad_rows += [_left_out(p, f"the same task as {taken[same[p.id]]}") for p in twins]
     train = [prompt for prompt in train if same[prompt.id] not in taken]
     for split, prompts in (("training", train), ("held-out", heldout)):
-        if not prompts and (split == "training" or tasks.heldout):
+        if not prompts and (split == "training" or (tasks.heldout and not by_hash)):
             reasons = "; ".join(describe_bad_rows(bad_rows)) or "it has too few tasks"
             raise DataError(f"environment.id = {config.environment.id!r} has no usable {split} task: {reasons}")
     if config.data.estimates:
@@ -72,7 +86,8 @@ def prepare_tasks(config: Config, tokenizer: PreTrainedTokenizerBase, *, end_tok
         bad_rows=tuple(bad_rows),
         end_tokens=end_tokens,
         sampled=True,
-        trained_on=0 if taken else sum(same[prompt.id] in trained for prompt in heldout),
+        trained_on=known_heldout if taken else sum(same[prompt.id] in trained for prompt in heldout),
+        trained_before=len(by_hash & inherited.trained),
         beyond_size=tasks.beyond_size,
     )
 

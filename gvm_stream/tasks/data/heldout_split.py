@@ -49,7 +49,7 @@ def heldout_share(sets: Sequence[Collection[Prompt]], data: DataSection) -> set[
     """Return the ids of the prompts that `data.heldout_share` holds out. No training set gives up all of its own.
     Prompts with the same images, or else the same question, follow the one of them whose task sorts first."""
     every = [prompt for prompts in sets for prompt in prompts]
-    identities = _identities_for_share(every, data)
+    identities = identities_for_share(every, data)
     for identity in identities:
         first: dict[str, str] = {}
         same = {prompt.id: identity(prompt) for prompt in every}
@@ -76,18 +76,20 @@ def heldout_twins(train: Collection[Prompt], heldout: Sequence[Prompt], data: Da
 def later_twins(added: Collection[Prompt], run: PromptSet, data: DataSection) -> dict[str, str]:
     """Do as `heldout_twins` for prompts that are added to those of a `run`. Tasks are told apart in the coarsest way
     in which most of its held-out prompts are not trained on, which is that of its own split."""
-    for task in (_identities_for_share if data.holds_out_share else _identities)(run.train, data):
+    for task in (identities_for_share if data.holds_out_share else _identities)(run.train, data):
         held = {task(prompt): prompt.id for prompt in run.heldout}
         if 2 * len(held.keys() & map(task, run.train)) < len(held):
             break
     return {prompt.id: twin for prompt in added if (twin := held.get(task(prompt)))}
 
 
-def count_trained_on(train: Sequence[Prompt], heldout: Sequence[Prompt], data: DataSection) -> int:
-    """Return the number of held-out prompts whose task is trained on."""
+def count_trained_on(
+    train: Sequence[Prompt], heldout: Sequence[Prompt], data: DataSection, before: Collection[str] = ()
+) -> int:
+    """Return the number of held-out prompts whose task is trained on. `before` has the ids of further ones."""
     task = _identities(train, data)[0]
     tasks = set(map(task, train))
-    return sum(task(prompt) in tasks for prompt in heldout)
+    return sum(task(prompt) in tasks or prompt.id in before for prompt in heldout)
 
 
 def _identities(train: Collection[Prompt], data: DataSection) -> list[Callable[[Prompt], str]]:
@@ -100,7 +102,7 @@ def _identities(train: Collection[Prompt], data: DataSection) -> list[Callable[[
     return [_question, *exact] if questions > FEW_PROMPTS or questions == len({one.text for one in train}) else exact
 
 
-def _identities_for_share(train: Collection[Prompt], data: DataSection) -> list[Callable[[Prompt], str]]:
+def identities_for_share(train: Collection[Prompt], data: DataSection) -> list[Callable[[Prompt], str]]:
     identities = _identities(train, data)
     return [partial(_images_or, identities[0]), *identities] if data.images and _by_prompts(data) else identities
 

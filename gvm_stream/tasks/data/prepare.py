@@ -11,6 +11,7 @@ import signal
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -34,6 +35,7 @@ from gvm_stream.tasks.data.environment_tasks import prepare_tasks
 from gvm_stream.tasks.data.features import require_features, with_categories, with_estimates
 from gvm_stream.tasks.data.heldout_split import count_trained_on, heldout_share, heldout_twins
 from gvm_stream.tasks.data.heldout_split import is_held_out as is_held_out
+from gvm_stream.tasks.data.inherited_split import NO_ANCESTORS, AncestorPrompts, ancestor_prompts, inherited_split
 from gvm_stream.tasks.data.judged_groups import grouped_parts
 from gvm_stream.tasks.data.prompt_store import describe_bad_rows, save_prompt_set
 from gvm_stream.tasks.data.prompts import BadRow, Prompt, PromptSet, label, set_of
@@ -61,17 +63,20 @@ def prepare_prompts(
     verifier: VerifierSection = ANY_TEXT,
     store: ImageStore | None = None,
     source: str = "",
+    ancestors: AncestorPrompts = NO_ANCESTORS,
 ) -> PromptSet:
     """Read, check and encode the rows of both splits. Rows whose gold answer `verifier` cannot read are left out.
 
     If there is no source of held-out prompts, a hash of its task decides whether a prompt is held out
-    (`heldout_split.py`), so the order of the rows has no influence. If two sets of training prompts have the same
-    prompt, the first set keeps it. Raise DataError if a set has no usable row.
+    (`heldout_split.py`), so the order of the rows has no influence. Tasks of the model's `ancestors` stay on their
+    side. If two sets of training prompts have the same prompt, the first set keeps it. Raise DataError if a set has no
+    usable row.
 
     With `data.images`, the images are put into `store` if there is one. `source` is that of `PromptEncoder`.
     """
     with shared_sandbox(verifier.code):
-        return _prepare(data, PromptEncoder(tokenizer, data, end_tokens, source), end_tokens, verifier, store)
+        encoder = PromptEncoder(tokenizer, data, end_tokens, source)
+        return _prepare(data, encoder, end_tokens, verifier, store, ancestors)
 
 
 def _prepare(
@@ -80,6 +85,7 @@ def _prepare(
     end_tokens: tuple[int, ...],
     verifier: VerifierSection,
     store: ImageStore | None,
+    ancestors: AncestorPrompts,
 ) -> PromptSet:
     bad_rows: list[BadRow] = []
     heldout: list[Prompt] = []
@@ -91,7 +97,13 @@ def _prepare(
         heldout += rows.prompts().values()
         held_rows.append((rows, {prompt.id: prompt.id for prompt in rows.prompts().values()}))
     sets = [(source, _read(source, verifier, "train", encoder, store)) for source in prompt_sources(data, "train")]
-    share = set() if own_heldout else heldout_share([rows.prompts().values() for _, rows in sets], data)
+    training_sets = [rows.prompts().values() for _, rows in sets]
+    inherited = inherited_split([*chain(heldout, *training_sets)], ancestors, data)
+    by_hash: set[str] = set()
+    share: set[str] = set()
+    if data.heldout_share and not own_heldout:
+        by_hash = heldout_share(training_sets, data)
+        share = {id for prompts in training_sets for id in inherited.share_of(prompts, by_hash)}
     taken: dict[tuple[str, str, str], str] = {}
     train: list[Prompt] = []
     categories: dict[str, dict[str, str | None]] = {}
@@ -115,7 +127,8 @@ def _prepare(
                 train.append(prompt)
         bad_rows[reported:] = sorted(bad_rows[reported:], key=lambda bad: bad.row)
         taken |= {repeat_key(prompt, data): prompt.id for prompt in train[before:]}
-    _require_prompts(data, train, heldout, bad_rows)
+    trained_before = len(by_hash & inherited.trained)
+    _require_prompts(data, train, heldout, bad_rows, trained_before)
     require_features(train, data)
     if data.estimates:
         train = with_estimates(train, data.estimates, verifier)
@@ -127,7 +140,8 @@ def _prepare(
         sampled=True,
         tools=data.chat_template_kwargs.get("tools"),
         unused_images=sum(rows.unused_images.rows for rows, _ in held_rows),
-        trained_on=count_trained_on(train, heldout, data),
+        trained_on=count_trained_on(train, heldout, data, inherited.trained),
+        trained_before=trained_before,
         categories=tuple(categories),
         heldout_labels={
             ids[prompt]: labels
@@ -138,7 +152,9 @@ def _prepare(
     )
 
 
-def _require_prompts(data: DataSection, train: list[Prompt], heldout: list[Prompt], bad_rows: list[BadRow]) -> None:
+def _require_prompts(
+    data: DataSection, train: list[Prompt], heldout: list[Prompt], bad_rows: list[BadRow], trained_before: int
+) -> None:
     """Raise DataError if a set has no prompt, or if no prompt has the solution or image that the keys call for."""
     train_sources, own_heldout = prompt_sources(data, "train"), prompt_sources(data, "heldout")
     for what, sources, prompts in (("training", train_sources, train), ("held-out", own_heldout, heldout)):
@@ -146,7 +162,7 @@ def _require_prompts(data: DataSection, train: list[Prompt], heldout: list[Promp
         if empty := next((source for source in sources if source.name not in filled), None):
             remedy = "; for a run without evaluations, give no held-out data and set data.heldout_share = 0"
             raise DataError(_none_usable(what, empty, bad_rows) + remedy * (what == "held-out"))
-    if not heldout and data.heldout_share not in (0, DataSection().heldout_share):
+    if not (heldout or trained_before) and data.heldout_share not in (0, DataSection().heldout_share):
         problem = _none_usable(f"held-out (data.heldout_share = {data.heldout_share:g})", train_sources[0], bad_rows)
         raise DataError(f"{problem}; expected more different rows, or 0 for a run without evaluations")
     if data.solution_column and not any(prompt.solution for prompt in train):
@@ -221,6 +237,7 @@ def main(arguments: Sequence[str], *, own_process: bool = False) -> int:
                 verifier=config.verifier,
                 store=store,
                 source=config.model.source,
+                ancestors=ancestor_prompts(config.model.source),
             )
             comparing = grouped_parts(config, prompt_set.train + prompt_set.heldout)
             if problem := group_problem(config, comparing):

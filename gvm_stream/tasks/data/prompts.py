@@ -71,7 +71,9 @@ class PromptSet(msgspec.Struct, frozen=True, kw_only=True):
     unused_images: int = 0
     """Number of rows with images in a run without `data.images`."""
     trained_on: int = 0
-    """Number of held-out prompts that are training prompts too."""
+    """Number of held-out prompts that are training prompts too, of this run or of one that its model has come from."""
+    trained_before: int = 0
+    """Number of prompts that their hash would hold out, had not such an earlier run trained on them."""
     earlier_sizes: tuple[int, ...] = ()
     """Number of training prompts before each resume that has added some. Those are at the end of `train`."""
     unnamed_set: str = ""
