@@ -43,6 +43,7 @@ from gvm_stream.runner.named_checkpoint import require_continuation
 from gvm_stream.runner.run import Start, already_done, check_run, placed, supervise
 from gvm_stream.runner.run_folder import new_folder, resumed_folder
 from gvm_stream.stream.report.heldout_scores import heldout_changes
+from gvm_stream.stream.report.migrate import heldout_rewards
 from gvm_stream.stream.report.schema import HeldoutChange, rows_by_reason
 from gvm_stream.stream.sizing.memory_needs import shape_of
 from gvm_stream.tasks.data.context_window import forget_models
@@ -338,7 +339,7 @@ def _result(folder: Path) -> TrainResult:
     report = json.loads((folder / "report.json").read_bytes())
     last, best = checkpoint_folders(folder / "checkpoints")[-1][1], folder / "checkpoints" / "best"
     accuracies: tuple[float | None, float | None] = report["heldout_before"], report["heldout_after"]
-    before, after = report.get("heldout_reward", accuracies)  # the accuracy of older reports is the mean reward
+    before, after = heldout_rewards(report)
     best = best if best.is_dir() else last
     greedy = report.get("heldout_greedy", (None, None))
     changes = {} if None in accuracies else heldout_changes(report)

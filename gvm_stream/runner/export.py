@@ -220,18 +220,13 @@ def _original(config: Config) -> str:
 
 
 def _files(config: Config, run: Path, source: Path) -> Files:
-    """Return all files but the weights for the export of a checkpoint. Earlier releases saved them through transformers
-    and without a model card, so theirs are made again, from the original if it is still there."""
-    from gvm_stream.learner.checkpoints.model_card import trained_files
+    """Return all files but the weights for the export of a checkpoint."""
+    from gvm_stream.learner.checkpoints.migrate import checkpoint_files
     from gvm_stream.learner.checkpoints.save_and_load import damage_of
-    from gvm_stream.models.files import RECORD
-    from gvm_stream.models.folder_files import files_in
 
     if source.name != "best" and (damage := damage_of(source, model_only=True)):
         sys.stderr.write(f"warning: {source} has changed since it was saved: {plain(damage)}\n")
-    if (source / RECORD).is_file():
-        return files_in(source)
-    return trained_files(config, run, config.model.source if _original(config) else str(source))
+    return checkpoint_files(config, run, source, has_original=bool(_original(config)))
 
 
 def _merged(

@@ -11,6 +11,7 @@ import numpy as np
 from gvm_stream.allocator.arrays import Floats, Ints, from_bytes, pack, to_bytes, unpack, with_room
 from gvm_stream.allocator.estimates.forgetting import TwoSpeeds
 from gvm_stream.allocator.estimates.learned import LearnedDrift
+from gvm_stream.allocator.estimates.migrate import stored_table
 from gvm_stream.allocator.estimates.population import Population
 from gvm_stream.allocator.statistics.grad_norm import GradNormModel, GradNormObservation
 from gvm_stream.allocator.statistics.grades import RewardModel
@@ -297,12 +298,7 @@ class Estimates:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load a saved state. Raise ValueError if it holds another number of prompts."""
-        columns = state.get("columns", ENTROPY.start)  # older states have no entropies
-        table = from_bytes(state["table"], "<f8")
-        if table.size != self._size * columns:
-            raise ValueError(f"the state holds {table.size / columns:g} prompts, this allocator {self._size}")
-        self._table = np.zeros((self._size, len(UNSEEN)))
-        self._table[:, :columns] = table.reshape(self._size, columns)
+        self._table = stored_table(state, self._size, len(UNSEEN))
         self._tokens, self._completed = state["mean_cost"]
         self._grad_norm.load_state_dict(state["energy"])
         self.prior.load_state_dict(state["prior"])

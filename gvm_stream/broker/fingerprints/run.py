@@ -12,6 +12,7 @@ import msgspec
 import xxhash
 
 from gvm_stream.broker.fingerprints.fingerprint import CODE, Fingerprint, checksum_of, file_checksum
+from gvm_stream.broker.fingerprints.migrate import former_reward, saved_code_changed
 from gvm_stream.broker.fingerprints.sources import plain_checksum, source_fingerprint
 from gvm_stream.common.files import write_atomically
 from gvm_stream.config import Config
@@ -103,8 +104,8 @@ def compare_with_run(config: Config, folder: Path) -> RunChanges:
     now = fingerprints_of(config, folder)
     before = _stored(folder, now)
     changed, uncertain = now.reward.changed(before.reward), now.reward.uncertain(before.reward)
-    if now.reward.parts.keys() - {CODE} and not before.reward.parts.keys() - {CODE} and before.plain != now.plain:
-        changed = changed or [CODE] * bool(before.plain)  # an earlier release has saved the functions
+    if not changed and saved_code_changed(before.plain, before.reward, now.plain, now.reward):
+        changed = [CODE]
     code, data = now.reward_code if changed else before.reward_code or now.reward_code, before.data
     if changed and not (folder / FINGERPRINTS).exists():  # the report may be outdated, so the journal decides
         code = now.plain
@@ -160,14 +161,7 @@ def _stored(folder: Path, now: RunFingerprints) -> RunFingerprints:
         if stored.next and stored.next.prompts == now.prompts:
             return msgspec.structs.replace(stored, prompts=now.prompts, data=stored.next.data, next=None)
         return stored
-    # A run of an earlier release has the plain checksum in its journal, and in its report if it has written one.
-    plain = now.plain
-    with suppress(OSError, msgspec.DecodeError, KeyError, TypeError):
-        plain = msgspec.json.decode((folder / "report.json").read_bytes())["reward_code"] or plain
-    if ":" in plain:  # the file is lost
-        return RunFingerprints(plain, "", Fingerprint(), now.prompts, {})
-    parts = {CODE: plain} if now.reward.parts.get(CODE) == now.plain else {}
-    return RunFingerprints(now.plain, plain, Fingerprint(parts), now.prompts, {})
+    return RunFingerprints(*former_reward(folder, now.plain, now.reward), now.prompts, {})
 
 
 def _data_paths(config: Config) -> dict[str, str]:

@@ -25,6 +25,7 @@ from gvm_stream.stream.report.heldout_scores import (
     score_change,
     valid_evaluations,
 )
+from gvm_stream.stream.report.migrate import reward_failed
 from gvm_stream.stream.report.schema import EvaluationReport, LearnerReport, RunReport
 
 if TYPE_CHECKING:
@@ -37,8 +38,6 @@ RANKING_REWARDS = (
     "verifier of its own (data.heldout_sets) shows progress."
 )
 UNEARNED_REWARD = "Training follows the reward. `gvm-stream rollouts` shows what earns it without being a success."
-OLDER_REWARD_FAILED = "the reward may have stopped working"
-"""The words by which a report that has no `diagnosis_kind` says `reward_failed`."""
 
 
 class RunFinding(Enum):
@@ -123,10 +122,6 @@ def verdict_so_far(record: Record, *, judged_in_groups: bool = False) -> RunVerd
 def verdict_of(report: RunReport, measure: Measure | None = None) -> RunVerdict:
     """Return the verdict on the run of a report of any release, by its own measure unless one is given."""
     measure, rows = measure or measure_of(report), report["history"]["steps"]
-    if "diagnosis_kind" in report:
-        reward_failed = report["diagnosis_kind"] == "reward_failed"
-    else:
-        reward_failed = OLDER_REWARD_FAILED in (report.get("diagnosis") or "")
     asked_for_groups = True if report["config"].get("verifier", {}).get("group") is True else None
     history = JudgedHistory(
         evaluations=[row for row in valid_evaluations(report) if estimate(row, measure)[0] is not None],
@@ -134,7 +129,7 @@ def verdict_of(report: RunReport, measure: Measure | None = None) -> RunVerdict:
         steps=len(rows),
         stats_of=lambda step: _stats(rows[step]["stats"]),
         judged_in_groups=report.get("judged_in_groups", asked_for_groups),
-        reward_failed=reward_failed,
+        reward_failed=reward_failed(report),
         reward_since=report.get("reward_since", 0),
         has_heldout=report.get("heldout_prompts") != 0,
         was_interrupted=report.get("outcome") == "interrupted",
@@ -222,7 +217,7 @@ def _without_a_change(history: JudgedHistory) -> RunVerdict | None:
         note = "One is made before training, one after, and one every eval.every_steps batches."
         if history.reward_since:
             note += f" The reward changed after batch {history.reward_since}, so earlier ones do not count."
-        advice = f"A resume with --run.steps={history.steps} only evaluates the model as it is, and gives the verdict."
+        advice = f"A resume with run.steps = {history.steps} only evaluates the model as it is, and gives the verdict."
         can_end = history.was_interrupted and history.evaluations and history.evaluations[0]["step"] < history.steps
         evidence = "the run has fewer than two valid evaluations"
         return RunVerdict(RunFinding.UNKNOWN, evidence, note=note, advice=advice if can_end else "")

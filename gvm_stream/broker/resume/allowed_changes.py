@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import re
 import shlex
 from collections.abc import Iterator, Sequence
@@ -273,12 +274,14 @@ def _gap(steps: list[int], oldest: int, committed: int, spool: Path) -> str:
 def _rescheduled(before: Config, now: Config) -> Iterator[str]:
     """Yield a text if another length of the run moves a decaying learning rate."""
     lengths = (key for key in ("steps", *BUDGETS) if key != "target_accuracy")
-    if now.learner.schedule != "constant" and any(getattr(before.run, key) != getattr(now.run, key) for key in lengths):
+    limits = [(getattr(before.run, key) or math.inf, getattr(now.run, key) or math.inf) for key in lengths]
+    if now.learner.schedule == "constant" or all(old == new for old, new in limits):
+        return
+    effect = "in a shorter run it falls sooner"
+    if any(new > old for old, new in limits):
         peak = "the measured rate" if now.learner.lr == "auto" else f"learner.lr = {now.learner.lr:g}"
-        yield (
-            f'the learning rate, since learner.schedule = "{now.learner.schedule}" spans the whole run; '
-            f"in a longer run it rises again, to at most {peak}"
-        )
+        effect = f"in a longer run it rises again, to at most {peak}"
+    yield f'the learning rate, since learner.schedule = "{now.learner.schedule}" spans the whole run; {effect}'
 
 
 def _require_images(prepared: Path) -> None:

@@ -7,7 +7,8 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from gvm_stream.config import BUDGETS, RunSection
-from gvm_stream.stream.report.heldout_scores import success_guessed, target_score, valid_evaluations
+from gvm_stream.stream.report.heldout_scores import target_score, valid_evaluations
+from gvm_stream.stream.report.migrate import success_guessed
 
 ALL_DONE = "all batches are done"
 """Why a run has ended after `run.steps`."""

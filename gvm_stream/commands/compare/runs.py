@@ -25,7 +25,8 @@ from gvm_stream.config.migrate import completed
 from gvm_stream.errors import DataError
 from gvm_stream.runner.display.report.file import DAMAGED, REPORT, RunNotEnded, load_report, report_file
 from gvm_stream.stream.protocol.membership import is_open
-from gvm_stream.stream.report.heldout_scores import Measure, bounded, is_complete, success_guessed, unpaired_margin
+from gvm_stream.stream.report.heldout_scores import Measure, bounded, is_complete, unpaired_margin
+from gvm_stream.stream.report.migrate import success_guessed
 from gvm_stream.stream.report.schema import HeldoutChange, RunReport, rows_by_reason
 from gvm_stream.tasks.data.prompt_store import load_prompt_set
 

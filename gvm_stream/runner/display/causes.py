@@ -17,7 +17,8 @@ from gvm_stream.common.reward_signal import deciding_parts
 from gvm_stream.config.verifier import VerifierSection, functions_of
 from gvm_stream.runner.display.warnings import error_warnings, other_warnings, rate_warning
 from gvm_stream.stream.report.diagnosis import MIN_RESPONSES, SEVERAL, STILL_RATES, lost_rewards
-from gvm_stream.stream.report.heldout_scores import measure_of, score_change, success_guessed, valid_evaluations
+from gvm_stream.stream.report.heldout_scores import measure_of, score_change, valid_evaluations
+from gvm_stream.stream.report.migrate import success_guessed
 from gvm_stream.stream.report.schema import DiagnosisKind, RunReport
 
 MANY_ERRORS = 0.1
@@ -44,18 +45,18 @@ ROLLOUTS = "`gvm-stream rollouts`"
 
 MORE_ROOM, LOWER_RATE = "Give the responses room to end", "Lower the learning rate"
 EASIER, HARDER = "Check the reward, or take easier prompts", "Check the reward, or take harder prompts"
-REMEDIES: dict[DiagnosisKind | None, str] = {
-    "copies": "Give each engine its own seed",
-    "diverged": LOWER_RATE,
-    "diverged_truncated": LOWER_RATE,
-    "reward_failed": "Mend the reward",
-    "constant_reward": "Mend the reward",
-    "truncated": MORE_ROOM,
-    "none_accepted": EASIER,
-    "all_accepted": HARDER,
-    None: "Change the settings of the reward",
+DIAGNOSED: dict[DiagnosisKind | None, tuple[str, str]] = {
+    "copies": ("copies", "Give each engine its own seed"),
+    "diverged": ("rate too high", LOWER_RATE),
+    "diverged_truncated": ("rate too high", LOWER_RATE),
+    "reward_failed": ("reward failed", "Mend the reward"),
+    "constant_reward": ("constant reward", "Mend the reward"),
+    "truncated": ("truncated", MORE_ROOM),
+    "none_accepted": ("too hard", EASIER),
+    "all_accepted": ("already solved", HARDER),
+    None: ("reward settings", "Change the settings of the reward"),
 }
-"""Headlines for what the allocator has diagnosed during the run."""
+"""Labels and headlines for what the allocator has diagnosed during the run."""
 
 
 class Cause(NamedTuple):
@@ -76,7 +77,7 @@ def causes(report: RunReport, verdict: RunVerdict) -> list[Cause]:
         found, errors = [Cause(label, text, "Mend the errors") for label, text in errors], []
     found += signs.diagnosed(unless_unsolved=bool(found))
     if warning := rate_warning(report):
-        found.append(Cause("warning", warning, LOWER_RATE))
+        found.append(Cause("rate too high", warning, LOWER_RATE))
     if report.get("diagnosis_kind") is None:
         found += [*signs.truncated(), *signs.dead_parts()]
         if not (found or signs.learned):
@@ -112,7 +113,8 @@ class Signs:
     def diagnosed(self, *, unless_unsolved: bool) -> Iterator[Cause]:
         kind, text = self._report.get("diagnosis_kind"), self._report.get("diagnosis")
         if text and not (unless_unsolved and kind == "none_accepted"):
-            yield Cause("likely wrong", text, REMEDIES.get(kind, ""))
+            label, remedy = DIAGNOSED.get(kind, ("warning", ""))
+            yield Cause(label, text, remedy)
 
     def truncated(self) -> Iterator[Cause]:
         if self._scored < MIN_RESPONSES or not self._last:
@@ -226,7 +228,7 @@ class Signs:
 
 def _too_little(report: RunReport) -> Cause:
     """Return what would give a result to a run without a fault."""
-    longer = "`gvm-stream run --resume` with more run.steps continues the run"
+    longer = "a resume with more run.steps continues the run"
     if report["steps"] < FEW_BATCHES:
         text = f"the run has had {report['steps']}, which seldom changes a model measurably; {longer}"
         return Cause("too few batches", text, "Train for longer", is_fault=False)

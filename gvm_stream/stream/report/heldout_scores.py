@@ -7,8 +7,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from statistics import fmean
 from typing import Any, Literal, NamedTuple
 
+from gvm_stream.stream.report.migrate import success_guessed, unpaired_change
 from gvm_stream.stream.report.schema import EvaluationReport, HeldoutChange, HeldoutResult, RunReport
-from gvm_stream.verify.reward.history import GUESSED
 
 Measure = Literal["accuracy", "reward"]
 Z95 = 1.96
@@ -42,11 +42,6 @@ def target_score(evaluations: Sequence[tuple[float | None, float | None]], *, gu
         return max((accuracy or 0.0 for accuracy, _ in evaluations), default=0.0)
     highest = max(reward for _, reward in evaluations if reward is not None)
     return highest if round(highest, 9) <= 1 else 0.0
-
-
-def success_guessed(report: Mapping[str, Any]) -> bool:
-    """Older reports say it only in their diagnosis."""
-    return bool(report.get("success_guessed", GUESSED.partition(",")[0] in str(report.get("diagnosis"))))
 
 
 def measure_of(report: RunReport) -> Measure:
@@ -155,8 +150,8 @@ def score_change(
         interval = changes.get(f"greedy_{measure}")
         return ScoreChange(f"greedy held-out {measure}", before, after, interval) if interval else None
     interval = changes.get(measure)
-    if not interval and (margin := unpaired_margin(*ends, measure=measure)):  # earlier releases paired no prompts
-        interval = HeldoutChange(mean=after - before, low=after - before - margin, high=after - before + margin)
+    if not interval and (margin := unpaired_margin(*ends, measure=measure)):
+        interval = unpaired_change(before, after, margin)
         if measure == "accuracy" and 0 <= before <= 1 and 0 <= after <= 1:
             interval = _of_shares(interval)
     return ScoreChange(f"held-out {measure}", before, after, interval)

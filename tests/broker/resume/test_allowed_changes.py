@@ -111,16 +111,26 @@ def test_a_model_or_a_file_that_has_been_moved_is_the_same(run, tmp_path):
 
 
 @pytest.mark.parametrize("schedule", ["linear", "cosine"])
-@pytest.mark.parametrize("key", ["steps=20", "max_seconds=60", "epochs=3", "max_generated_tokens=9000"])
-def test_another_length_says_that_a_decaying_rate_moves(run, schedule, key):
+@pytest.mark.parametrize("key", ["steps=8", "max_seconds=60", "epochs=3", "max_generated_tokens=9000"])
+def test_a_shorter_run_says_that_a_decaying_rate_falls_sooner(run, schedule, key):
     decay = f"--learner.schedule={schedule}", "--learner.lr=1e-4"
     (run / "config.json").write_bytes(written(changed(*decay)))
     assert check_resume(changed(*decay, f"--run.{key}"), run)[1:] == [
         f'the learning rate, since learner.schedule = "{schedule}" spans the whole run; '
-        "in a longer run it rises again, to at most learner.lr = 0.0001"
+        "in a shorter run it falls sooner"
     ]
     for others in ([], ["--run.target_accuracy=0.9"], [f"--run.{key}", "--learner.schedule=constant"]):
         assert "the learning rate" not in str(check_resume(changed(*decay, *others), run))
+
+
+@pytest.mark.parametrize("key", ["steps=20", "max_seconds=120", "max_seconds=0"])
+def test_a_longer_run_says_that_a_decaying_rate_rises_again(run, key):
+    decay = "--learner.schedule=linear", "--learner.lr=1e-4", "--run.max_seconds=60"
+    (run / "config.json").write_bytes(written(changed(*decay)))
+    assert check_resume(changed(*decay, f"--run.{key}"), run)[1:] == [
+        'the learning rate, since learner.schedule = "linear" spans the whole run; '
+        "in a longer run it rises again, to at most learner.lr = 0.0001"
+    ]
 
 
 def test_a_killed_run_may_end_where_it_stands_and_no_earlier(run):

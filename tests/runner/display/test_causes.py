@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from gvm_stream.broker.history.verdict import verdict_of
 from gvm_stream.config import VerifierSection
-from gvm_stream.runner.display.causes import causes
+from gvm_stream.runner.display.causes import DIAGNOSED, causes
 from gvm_stream.runner.display.report.answers import answers
 from gvm_stream.runner.display.report.conclusions import bottleneck
 from gvm_stream.runner.display.report.page import render
 from gvm_stream.runner.display.summary import summary
 from gvm_stream.verify.reward.guess_notice import guess_notice
-from tests.support import report_samples
+from tests.support import ROOT, report_samples
 from tests.support.simulation.causes import PROMPTS, TWO_PARTS, Job, report_of
 
 GAIN = 0.015
@@ -52,6 +54,11 @@ def labels(report) -> list[str]:
     return [cause.label for cause in causes(report, verdict_of(report))]
 
 
+def documented_labels() -> set[str]:
+    section = (ROOT / "docs" / "operating.md").read_text().split("### Why a run does not learn")[1].split("###")[0]
+    return {label for cell in re.findall(r"(?m)^\| (.+?) \|", section) for label in cell.split(", ")}
+
+
 def summary_text(report, folder) -> str:
     return " ".join(" ".join(summary(report, folder)).split())
 
@@ -64,6 +71,12 @@ def test_the_one_cause_is_named_on_the_first_screen_and_in_the_summary(job, reme
     assert seen in (change.text or change.points[0])
     assert seen in summary_text(report, tmp_path)
     assert len(labels(report)) <= 1
+    assert set(labels(report)) <= documented_labels()
+    assert "--resume" not in summary_text(report, tmp_path)
+
+
+def test_the_manual_has_the_label_of_every_diagnosis():
+    assert {label for label, _ in DIAGNOSED.values()} <= documented_labels()
 
 
 @pytest.mark.parametrize("job", SOUND.values(), ids=SOUND)
@@ -78,7 +91,7 @@ def test_an_interrupted_run_names_its_causes_and_the_way_to_a_verdict(tmp_path):
     job = Job(pass_rate=0.01, truncated=0.73, keys=TWO_PARTS | SCORED, stop_at=4)
     report = report_of(job, tmp_path)
     assert labels(report) == ["truncated", "dead reward part"]
-    assert f"--run.steps={report['steps']} " in summary_text(report, tmp_path)
+    assert f"A resume with run.steps = {report['steps']} " in summary_text(report, tmp_path)
 
 
 def test_a_stop_and_a_resume_are_no_faults_but_a_crash_is(tmp_path):
