@@ -43,7 +43,7 @@ def test_the_commands_resume_export_and_evaluate_a_run_without_its_parent(tmp_pa
     assert json.loads((child / "report.json").read_text())["steps"] == 2
     assert "warning" not in gvm("export", child, tmp_path / "exported")
     assert heldout(child) == inherited
-    assert f"{len(inherited)} held-out prompts" in gvm("eval", child)
+    assert f": {len(inherited)} prompts," in gvm("eval", child)
 
 
 @forks.quick_start()

@@ -23,8 +23,7 @@ class LeftOut(TypedDict):
     """For rows that are left out: `too_long`, `duplicate`, `conflict`, `missing_answer`, `unreadable_gold`,
     `heldout_in_train`, `environment_size` and others. For rows that are changed: `answer_removed`, `tests_removed` and
     `images_removed`. For usable held-out rows beyond `eval.prompts`: `not_evaluated`. For those that are training
-    rows too: `trained_on`. For rows that are not held out because an earlier run has trained on them:
-    `trained_before`."""
+    rows too: `trained_on`. If none are held out because an earlier run has trained on them: `trained_before`."""
     split: str
     """`train` or `heldout`, followed by the name of the set if there are several; `all` for changed rows."""
     rows: int
@@ -82,10 +81,11 @@ def _changed(prompt_set: PromptSet) -> Iterator[LeftOut]:
     if rows := prompt_set.trained_on:
         text = f"training has the prompts of {_counted(rows, 'heldout row')} too, so they do not measure generalisation"
         yield LeftOut(reason="trained_on", split="heldout", rows=rows, text=text)
-    if rows := prompt_set.trained_before:
-        text = f"{_counted(rows, 'row')} not held out, since the model comes from a run that had them in training"
-        if not prompt_set.heldout:
-            text += "; that leaves none to evaluate on, so give new rows as data.heldout"
+    if (rows := prompt_set.trained_before) and not prompt_set.heldout:
+        text = (
+            f"{_counted(rows, 'row')} not held out, since the model comes from a run that had them in training; that "
+            "leaves none to evaluate on, so give new rows as data.heldout"
+        )
         yield LeftOut(reason="trained_before", split="heldout", rows=rows, text=text)
 
 
