@@ -89,13 +89,13 @@ def arithmetic(folder: Path, prompts: int = 3072) -> Splits:
 
 
 def for_mixtures(folder: Path) -> Splits:
-    """Return enough chains for twenty sources. The held-out ones are those of `noisy`, with other kinds."""
+    """Return enough chains for twenty sources. The held-out ones are those of `arithmetic`, with other kinds."""
     train, *others = arithmetic(folder, CHAINS)
     return Splits(train, *([row | {"kind": kind_of(row)} for row in rows] for rows in others))
 
 
 def graded(folder: Path) -> Splits:
-    """Return the chains of `noisy`, with every running total in the gold answer."""
+    """Return the chains of `arithmetic`, with every running total in the gold answer."""
     return Splits(
         *([row | {"answer": f"{row['totals']} {row['answer']}"} for row in rows] for rows in arithmetic(folder))
     )
@@ -128,7 +128,7 @@ SLOTS, CALLS = real.TASKS["slots"], real.TASKS["calls"]
 ARITHMETIC_MODEL = str(Path(chains.__file__).with_name("model"))
 SPANS = Task(spans, same_text, 14, warm_up=partial(cut_and_warmed_up, steps=200), pool=first(12_000), kept_as="spans")
 NOISY = Task(arithmetic, same_result, 110, ARITHMETIC_MODEL, with_words, sampled_prompts=32, kept_as="noisy")
-MIXTURE = NOISY._replace(read=for_mixtures)
+MIXTURE = Task(for_mixtures, same_result, 80, ARITHMETIC_MODEL, sampled_prompts=16)
 LEARNABLE_SOURCES = 20, 10, 5, 2
 SKILLS_WARM_UP = partial(cut_and_warmed_up, steps=WARM_UP_STEPS)
 TASKS = {
@@ -137,7 +137,7 @@ TASKS = {
     "noisy": NOISY,
     "noisy_dead": NOISY._replace(pool=with_dead_prompts),
     "noisy_bfloat16": NOISY._replace(warm_up=warm_up_in_bfloat16, kept_as="noisy_bfloat16"),
-    "graded": NOISY._replace(read=graded, reward=right_steps),
+    "graded": MIXTURE._replace(read=graded, reward=right_steps),
     **{f"mixture_{n}": MIXTURE._replace(pool=partial(mixture, learnable=n)) for n in LEARNABLE_SOURCES},
     **{f"unlabelled_{n}": MIXTURE._replace(pool=partial(unlabelled, learnable=n)) for n in LEARNABLE_SOURCES},
     "traps": MIXTURE._replace(pool=with_traps, reward=same_result_or_coin),
