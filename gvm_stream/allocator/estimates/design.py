@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Sequence
+from hashlib import blake2b
+from typing import Any, Self
 
 import numpy as np
 import numpy.typing as npt
 
-from gvm_stream.allocator.arrays import Floats, Ints, pack, unpack, with_room
+from gvm_stream.allocator.arrays import Bools, Floats, Ints, pack, unpack, with_room
 from gvm_stream.allocator.estimates.features import CHUNK, Encoded
+from gvm_stream.allocator.estimates.templates import MIN_PROMPTS, Templates
 
 MAX_FEATURES = 24
 MAX_LABELS = 4096
@@ -19,6 +22,10 @@ MIN_LABEL_PROMPTS = 4
 SCALE_PROMPTS = 1024
 """Number of prompts with a feature after which its normalisation (means and scales) is frozen."""
 PASS_RATE = "pass_rate"
+TEMPLATES = ("labels[beginning]", "labels[ending]")
+"""Names of the labels that are derived from the tokens. The names of given labels have quotes."""
+SAME_SHARE = 0.9
+"""Share of the prompts of a template and of another label that must have both for the template to add nothing."""
 
 
 class LabelBlock:
@@ -34,14 +41,23 @@ class LabelBlock:
 
     def set(self, prompts: Ints, values: list[str | None], width: int) -> int:
         """Store the values. Return the number of columns that this adds to a matrix of `width` columns."""
+        before = self._store(prompts, values)
+        np.add.at(self._counts, self.rows[prompts], self.rows[prompts] != before)
+        return self._add_columns((self._counts >= MIN_LABEL_PROMPTS) & (self._columns == 0), width)
+
+    def _store(self, prompts: Ints, values: Sequence[str | None]) -> npt.NDArray[np.int16]:
+        """Return the codes that the prompts had before."""
         codes = self._codes
         for value in dict.fromkeys(values):
             if value is not None and len(codes) < MAX_LABELS:
                 codes.setdefault(value, len(codes) + 1)
         before = self.rows[prompts]
         self.rows[prompts] = [0 if value is None else codes.get(value, 0) for value in values]
-        np.add.at(self._counts, self.rows[prompts], self.rows[prompts] != before)
-        due = 1 + np.flatnonzero(((self._counts >= MIN_LABEL_PROMPTS) & (self._columns == 0))[1:])
+        return before
+
+    def _add_columns(self, wanted: Bools, width: int) -> int:
+        """Give columns to the codes that are `wanted`, as far as there is room. Return their number."""
+        due = 1 + np.flatnonzero(wanted[1:])
         due = due[np.argsort(-self._counts[due], kind="stable")][: MAX_LABEL_COLUMNS - np.count_nonzero(self._columns)]
         self._columns[due] = width + np.arange(len(due))
         return len(due)
@@ -62,10 +78,60 @@ class LabelBlock:
         return {"labels": list(self._codes), "arrays": [pack(array) for array in arrays]}
 
     @classmethod
-    def from_state(cls, state: dict[str, Any]) -> LabelBlock:
+    def from_state(cls, state: dict[str, Any]) -> Self:
         block, used = cls(), len(state["labels"]) + 1
         block._codes = {label: code for code, label in enumerate(state["labels"], 1)}
         block.rows, block._counts[:used], block._columns[:used] = map(unpack, state["arrays"])
+        return block
+
+
+class TemplateBlock(LabelBlock):
+    """One-hot columns of the prompts' templates. There is none for a template that all prompts have, or that
+    another label stands for."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.templates = Templates()
+        self._decided = np.zeros(MAX_LABELS + 1, np.bool_)
+        """Whether each code has been given a column, or been refused one."""
+
+    @property
+    def used(self) -> bool:
+        return bool(self._columns.any())
+
+    def derive(self, prompts: Ints, spellings: list[str], others: Sequence[LabelBlock], width: int) -> int:
+        """Store the templates. Return the number of columns that this adds to a matrix of `width` columns."""
+        found = self.templates.add(prompts.tolist(), spellings)
+        names = {one: blake2b(one.encode(), digest_size=8).hexdigest() for one in set(found.values())}
+        prompts = np.fromiter(found, np.int64)
+        np.subtract.at(self._counts, self._store(prompts, [names[template] for template in found.values()]), 1)
+        np.add.at(self._counts, self.rows[prompts], 1)
+        frequent = self._counts >= MIN_PROMPTS
+        due = frequent & ~self._decided
+        if np.count_nonzero(frequent[1:]) < 2 or not due[1:].any():
+            return 0
+        self._decided |= due
+        for label in others:
+            due[self._same_as(label)] = False
+        return self._add_columns(due, width)
+
+    def _same_as(self, label: LabelBlock) -> Ints:
+        """Return the codes of the templates that have the same prompts as a column of the label."""
+        own, other = self.rows.astype(np.int64), label.rows[: len(self.rows)].astype(np.int64)
+        pairs, both = np.unique(own[: len(other)] * (MAX_LABELS + 1) + other, return_counts=True)
+        codes, values = np.divmod(pairs, MAX_LABELS + 1)
+        larger = np.maximum(np.bincount(own)[codes], np.bincount(other)[values])
+        return np.asarray(codes[(label._columns[values] > 0) & (both >= SAME_SHARE * larger)])
+
+    def state_dict(self, size: int) -> dict[str, Any]:
+        decided = np.flatnonzero(self._decided).tolist()
+        return super().state_dict(size) | {"templates": self.templates.state_dict(), "decided": decided}
+
+    @classmethod
+    def from_state(cls, state: dict[str, Any]) -> Self:
+        block = super().from_state(state)
+        block.templates.load_state_dict(state["templates"])
+        block._decided[list(state["decided"])] = True
         return block
 
 
@@ -121,6 +187,8 @@ class DesignMatrix:
         self._size = 0
         self.names = [""]
         """Name of the feature of each column."""
+        self.finds_templates = True
+        """False to describe prompts as 006d0d4d and earlier versions did, whose journals replay only so."""
 
     def grow(self, count: int) -> None:
         self._size += count
@@ -130,13 +198,15 @@ class DesignMatrix:
     def reset(self, prompt: int) -> None:
         for block in self._blocks.values():
             block.rows[prompt] = 0
+            if isinstance(block, TemplateBlock):
+                block.templates.forget(prompt)
 
     def check(self, encoded: Encoded) -> None:
         """Raise ValueError for features that do not fit those that were set before."""
         for name, size in encoded.sizes.items():
             if self._sizes.get(name, size) != size:
                 raise ValueError(f"feature {name} has {size} numbers a prompt, expected {self._sizes[name]} as before")
-        names = list({**self._blocks, **encoded.labels, **encoded.dense})
+        names = [name for name in {**self._blocks, **encoded.labels, **encoded.dense} if name not in TEMPLATES]
         if len(names) > MAX_FEATURES:
             raise ValueError(f"feature {names[-1]} is one of {len(names)}, expected at most {MAX_FEATURES}")
 
@@ -151,6 +221,9 @@ class DesignMatrix:
             self._set_dense(name, prompts, values)
         if encoded.logits is not None and (known := ~np.isnan(encoded.logits)).any():
             self._set_dense(PASS_RATE, prompts[known], encoded.logits[known, None].astype(np.float32))
+        if encoded.spellings is not None and self.finds_templates:
+            self._set_templates(TEMPLATES[0], prompts, encoded.spellings)
+            self._set_templates(TEMPLATES[1], prompts, [spelling[::-1] for spelling in encoded.spellings])
 
     def matrix(self, prompts: Ints) -> Floats:
         """Return the rows of some prompts, [N, D]."""
@@ -170,7 +243,8 @@ class DesignMatrix:
 
     def label_columns(self, prompts: Ints) -> list[Ints]:
         """Return for each categorical feature the column of each prompt's value [N]; 0 if it has none."""
-        return [block.columns(prompts) for block in self._blocks.values() if isinstance(block, LabelBlock)]
+        blocks = [block for block in self._blocks.values() if isinstance(block, LabelBlock)]
+        return [block.columns(prompts) for block in blocks if not isinstance(block, TemplateBlock) or block.used]
 
     def logits(self, prompts: Ints, default: float) -> Floats:
         """Return the logits of the pass rates [N], and `default` for a prompt without one."""
@@ -185,10 +259,20 @@ class DesignMatrix:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.names, self._sizes = list(state["names"]), dict(state["sizes"])
-        self._blocks = {
-            name: LabelBlock.from_state(block) if "labels" in block else DenseBlock.from_state(block)
-            for name, block in state["blocks"].items()
-        }
+        self._blocks = {name: _load_block(block) for name, block in state["blocks"].items()}
+
+    def _set_templates(self, name: str, prompts: Ints, spellings: list[str]) -> None:
+        if name not in self._blocks:
+            self._blocks[name] = TemplateBlock()
+            self.grow(0)
+        block = self._blocks[name]
+        assert isinstance(block, TemplateBlock)
+        others = [
+            other
+            for key, other in self._blocks.items()
+            if isinstance(other, LabelBlock) and key.startswith("labels[") and other is not block
+        ]
+        self.names += [name] * block.derive(prompts, spellings, others, len(self.names))
 
     def _set_dense(self, name: str, prompts: Ints, values: npt.NDArray[Any]) -> None:
         if name not in self._blocks:
@@ -198,3 +282,9 @@ class DesignMatrix:
         block = self._blocks[name]
         assert isinstance(block, DenseBlock)
         block.set(prompts, values)
+
+
+def _load_block(state: dict[str, Any]) -> LabelBlock | DenseBlock:
+    if "templates" in state:
+        return TemplateBlock.from_state(state)
+    return LabelBlock.from_state(state) if "labels" in state else DenseBlock.from_state(state)

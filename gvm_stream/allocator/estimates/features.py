@@ -7,12 +7,14 @@ import re
 import zlib
 from collections.abc import Mapping, Sequence, Sized
 from dataclasses import dataclass, field
+from itertools import accumulate, pairwise
 from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
 from gvm_stream.allocator.arrays import Floats
+from gvm_stream.allocator.estimates.templates import ALPHABET
 
 TOKEN_COLUMNS = 256
 VECTOR_COLUMNS = 64
@@ -48,7 +50,8 @@ class Features:
     Args:
         labels: Categories by name, such as task or level; None where a prompt has none.
         vectors: Numbers [N] or vectors [N, D] by name, such as an embedding, in any unit.
-        tokens: Token ids of each prompt, or its text. They give the length, too.
+        tokens: Token ids of each prompt, or its text. They give the length, too, and a label for the template: a
+            beginning or ending that many prompts share.
         length: Length of each prompt, [N].
         pass_rate: Earlier pass rates from 0 to 1; None where a prompt has none. They are trusted until outcomes
             disagree.
@@ -69,6 +72,8 @@ class Encoded(NamedTuple):
     """Size of each vector as it was given."""
     logits: Floats | None
     """Logits of the pass rates [N]; NaN where there is none."""
+    spellings: list[str] | None = None
+    """The tokens of each prompt, as `spelled` returns them."""
 
 
 def encode(features: Features, count: int) -> Encoded:
@@ -84,15 +89,26 @@ def encode(features: Features, count: int) -> Encoded:
         name = f"vectors[{key!r}]"
         vectors = _numbers(name, values, count, max_size=MAX_VECTOR_SIZE)
         dense[name], sizes[name] = _project(vectors), vectors.shape[1]
-    length = features.length
+    length, spellings = features.length, None
     if features.tokens is not None:
-        dense["tokens"], counted = _hash_tokens(features.tokens, count)
-        length = counted if length is None else length
+        dense["tokens"], spellings = _hash_tokens(features.tokens, count)
+        length = list(map(len, spellings)) if length is None else length
     if length is not None:
         octaves = np.log2(1.0 + _numbers("length", length, count, low=0))
         dense["length"] = octaves.astype(np.float32)
         texts["length bin"] = [str(round(LENGTH_BINS_PER_OCTAVE * x)) for x in octaves[:, 0].tolist()]
-    return Encoded(texts, dense, sizes, None if features.pass_rate is None else _logits(features.pass_rate, count))
+    logits = None if features.pass_rate is None else _logits(features.pass_rate, count)
+    return Encoded(texts, dense, sizes, logits, spellings)
+
+
+def spelled(prompts: Sequence[npt.NDArray[np.integer[Any]]]) -> list[str]:
+    """Return the token ids of each prompt as a string with one character for each, in which templates are found."""
+    spellings = []
+    for first in range(0, len(prompts), CHUNK):
+        chunk = prompts[first : first + CHUNK]
+        text = (np.concatenate(chunk) % ALPHABET).astype("<u4").tobytes().decode("utf-32-le")
+        spellings += [text[start:end] for start, end in pairwise(accumulate(map(len, chunk), initial=0))]
+    return spellings
 
 
 def _require_count(name: str, values: object, count: int) -> None:
@@ -161,22 +177,22 @@ def _project(vectors: Floats) -> npt.NDArray[Any]:
     return projected
 
 
-def _hash_tokens(prompts: Sequence[Tokens], count: int) -> tuple[npt.NDArray[np.int8], list[int]]:
+def _hash_tokens(prompts: Sequence[Tokens], count: int) -> tuple[npt.NDArray[np.int8], list[str]]:
     """Return the signed counts of tokens and pairs of tokens in hashed columns (Weinberger et al., ICML 2009), scaled
-    to a norm of 127, and the numbers of tokens."""
+    to a norm of 127, and the spellings."""
     _require_count("tokens", prompts, count)
-    hashed, lengths = np.empty((count, TOKEN_COLUMNS), np.int8), list[int]()
+    hashed, spellings = np.empty((count, TOKEN_COLUMNS), np.int8), list[str]()
     for first in range(0, count, CHUNK):
         chunk = [_token_ids(tokens, i) for i, tokens in enumerate(prompts[first : first + CHUNK], first)]
-        lengths += map(len, chunk)
-        rows = np.repeat(np.arange(len(chunk)), lengths[first:])
+        spellings += spelled(chunk)
+        rows = np.repeat(np.arange(len(chunk)), list(map(len, chunk)))
         singles, within = _mix(np.concatenate(chunk)), rows[1:] == rows[:-1]
         hashes = np.concatenate([singles, _mix(3 * singles[:-1] + singles[1:])[within]])
         cells = np.concatenate([rows, rows[1:][within]]) * TOKEN_COLUMNS + (hashes % TOKEN_COLUMNS).astype(np.int64)
         signs = np.where(hashes >> 63, 1.0, -1.0)
         sums = np.bincount(cells, signs, len(chunk) * TOKEN_COLUMNS).reshape(len(chunk), -1)
         hashed[first : first + CHUNK] = np.rint(127 * sums / np.maximum(np.linalg.norm(sums, axis=1), 1)[:, None])
-    return hashed, lengths
+    return hashed, spellings
 
 
 def _token_ids(tokens: Tokens, index: int) -> npt.NDArray[np.uint64]:

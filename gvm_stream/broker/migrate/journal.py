@@ -18,6 +18,7 @@ import msgspec
 from msgspec.structs import astuple, replace
 
 from gvm_stream.allocator.adaptive.planner import AdaptivePlanner
+from gvm_stream.allocator.estimates.population import Population
 from gvm_stream.allocator.open_group import OpenBatch, PlannedGroup, StoredPlan
 from gvm_stream.allocator.planner import GroupPlanner, OpenWork
 from gvm_stream.allocator.prompts import Prompts
@@ -28,6 +29,7 @@ from gvm_stream.broker.evaluation.heldout_rounds import EvalRound
 from gvm_stream.broker.history.record import Record
 from gvm_stream.broker.migrate.first_rule import FirstAdaptivePlanner, FirstRecentRewards
 from gvm_stream.broker.migrate.second_rule import SecondAdaptivePlanner, SecondRecentRewards
+from gvm_stream.broker.resume.added_prompts import describe_prompts
 from gvm_stream.broker.run_state import Effects, RunState
 from gvm_stream.broker.storage.decisions import Decided, planned_group
 from gvm_stream.broker.storage.journal import (
@@ -92,6 +94,8 @@ def as_written(state: RunState, snapshot: dict[str, Any] | None) -> Iterator[Non
         planner.policy = replace(policy, metric="reward")
     state.__class__ = OldRunState  # the dispatcher's parts hold this object
     cast("OldRunState", state).begin()
+    if snapshot is None:  # a snapshot has its own features
+        cast("OldRunState", state).describe_without_templates()
     yield
     cast("OldRunState", state).finish()
     state.__class__, planner.policy = RunState, policy
@@ -102,6 +106,14 @@ class OldRunState(RunState):
         self._revision, self._trends = 0, False
         self._decisions = self.allocator.planner.decider = OldDecider(self.allocator.planner)
         self._configure()
+
+    def describe_without_templates(self) -> None:
+        if self.allocator.settings.learns and self._prompts:
+            population = self.allocator.estimates.population
+            population.load_state_dict(Population((1.0, 1.0)).state_dict())  # a state does not hold the first prior
+            population.design.finds_templates = False
+            describe_prompts(self, self._prompts)
+            population.design.finds_templates = True
 
     def finish(self) -> None:
         self._trends = True
