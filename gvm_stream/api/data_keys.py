@@ -16,12 +16,14 @@ import msgspec
 import xxhash
 
 from gvm_stream.api.arguments import Arguments, Findings, shown
+from gvm_stream.api.several_sets import is_set_of_rows, joined
 from gvm_stream.api.trl_notes import NOTES
 from gvm_stream.common.files import write_atomically
 from gvm_stream.config import DataSection
 from gvm_stream.errors import ConfigError, DataError
 from gvm_stream.models.vision.processor import MODEL_TYPES
 from gvm_stream.runner.setup.columns import any_rows
+from gvm_stream.tasks.data.data_files import matches_files
 from gvm_stream.tasks.images.content import file_content, is_base64, is_picture
 from gvm_stream.tasks.images.features import has_image_features, undecoded_rows
 from gvm_stream.tasks.images.layout import folder_of, holds_images, image_parts, images_in, map_images
@@ -41,6 +43,7 @@ def data_keys(call: Arguments, staging: Path, notes: list[str] | None, *, images
     """Return the keys for `data` and `eval_data`. If `data` has splits, `call` has those that are used afterwards."""
     if call.data is None:
         raise ConfigError("data is missing; expected a Dataset, a list of dicts or a path")
+    call.data = joined(call.data, "data")
     if isinstance(splits := call.data, Mapping):
         if "train" not in splits:
             raise ConfigError(f"data has the keys {list(splits)}, expected a split named train, or a list of dicts")
@@ -48,7 +51,7 @@ def data_keys(call: Arguments, staging: Path, notes: list[str] | None, *, images
         call.data, call.eval_data = splits["train"], held_out if call.eval_data is None else call.eval_data
     write = partial(data_source, images=images, notes=notes)
     keys: dict[str, object] = {"data.train": write(call.data, "data", staging / "train")}
-    if isinstance(call.eval_data, Mapping) and all(map(_is_set_of_rows, call.eval_data.values())):
+    if isinstance(call.eval_data, Mapping) and all(map(is_set_of_rows, call.eval_data.values())):
         for name, rows in call.eval_data.items():
             key = "data.heldout_sets." + re.sub(r"\W", "_", str(name), flags=re.ASCII) + ".path"
             if key in keys:
@@ -57,14 +60,8 @@ def data_keys(call: Arguments, staging: Path, notes: list[str] | None, *, images
                 )
             keys[key] = write(rows, f"eval_data[{name!r}]", staging / "heldout")
     elif call.eval_data is not None:
-        keys["data.heldout"] = write(call.eval_data, "eval_data", staging / "heldout")
+        keys["data.heldout"] = write(joined(call.eval_data, "eval_data"), "eval_data", staging / "heldout")
     return keys
-
-
-def _is_set_of_rows(value: object) -> bool:
-    return hasattr(value, "column_names") or (
-        isinstance(value, list) and all(isinstance(row, Mapping) for row in value)
-    )
 
 
 def data_source(data: Data, name: str, stem: Path, *, images: bool = False, notes: list[str] | None = None) -> str:
@@ -73,7 +70,7 @@ def data_source(data: Data, name: str, stem: Path, *, images: bool = False, note
     those that the rows hold go to a store beside `stem`. If a value does not stay what it is, that is added to `notes`.
     """
     if isinstance(data, str | PathLike):
-        return str(Path(data).absolute()) if Path(data).exists() else fspath(data)
+        return str(Path(data).absolute()) if Path(data).exists() or matches_files(fspath(data)) else fspath(data)
     given: Any = data
     if isinstance(given, Mapping) or not hasattr(given, "__len__"):
         raise DataError(f"{name} is of type {type(given).__name__}, expected a Dataset, a list of dicts or a path")

@@ -18,7 +18,7 @@ from gvm_stream.allocator import BatchAllocator, Settings
 from gvm_stream.allocator.statistics.grad_norm_proxy import grad_sq_norm_proxy
 from gvm_stream.dependencies.private_names import require_overridden
 from gvm_stream.integrations.checkpoints import load_state, save_state
-from gvm_stream.integrations.features import prompt_features
+from gvm_stream.integrations.features import row_features
 from gvm_stream.integrations.success import Success
 from gvm_stream.integrations.versions import TRL, check
 
@@ -70,8 +70,7 @@ class Loop(AsyncRolloutLoop):
     def filter_prompt(self, row_index: int, row: dict[str, Any], epoch: int) -> bool:
         prompt, allocator = [row_id(row)], self._allocator
         if allocator.settings.learns:
-            labels = {name: [row[name]] for name in getattr(self.config, "label_columns", ())}
-            allocator.describe(prompt, prompt_features([row.get("prompt", "")], labels))
+            allocator.describe(prompt, row_features([row], getattr(self.config, "label_columns", ())))
         self._last_row = max(self._last_row, row_index)
         needed = row_index == self._last_row and epoch != self._sampled_epoch  # TRL gives up after an empty epoch
         if not len(allocator.select(prompt, 1 if needed else None)):

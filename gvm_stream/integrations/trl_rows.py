@@ -23,7 +23,7 @@ from trl.trainer.utils import RepeatSampler, identity
 
 from gvm_stream.allocator import FixedGroups, Settings
 from gvm_stream.allocator.selection.draw import MIN_CANDIDATES
-from gvm_stream.integrations.features import prompt_features
+from gvm_stream.integrations.features import row_features
 from gvm_stream.integrations.migrate import migrate_state
 from gvm_stream.integrations.row_ids import numbered, row_id, row_ids, shared
 
@@ -178,13 +178,5 @@ class Rows:
             self._describe(ids, rows)
 
     def _describe(self, ids: list[str], rows: Iterable[Any]) -> None:
-        if not (self._settings.learns or self._label_columns):
-            return
-        texts, labels = [], {name: list[Any]() for name in self._label_columns}
-        for row in rows:
-            texts.append(row.get("prompt", ""))  # an environment may write the prompt
-            for name, values in labels.items():
-                if name not in row:
-                    raise ValueError(f"label_columns has {name!r}, expected a column of train_dataset: {[*row]}")
-                values.append(row[name])
-        self.groups.describe(ids, prompt_features(texts, labels))
+        if self._settings.learns or self._label_columns:
+            self.groups.describe(ids, row_features(rows, self._label_columns))

@@ -34,7 +34,7 @@ from gvm_stream.allocator.arrays import Bools, Floats
 from gvm_stream.allocator.published.coefficients import of_planned_group
 from gvm_stream.dependencies.private_names import require_overridden
 from gvm_stream.integrations.checkpoints import load_state, save_state
-from gvm_stream.integrations.features import prompt_features
+from gvm_stream.integrations.features import NESTING_COLUMNS, SOURCE_COLUMNS, row_features
 from gvm_stream.integrations.success import Success
 from gvm_stream.integrations.versions import check
 
@@ -107,8 +107,9 @@ def introduce(prompts: TensorDict) -> list[str]:
     texts = [json.dumps(task, sort_keys=True, default=str) for task in zip(chats, golds, strict=True)]
     names = [blake2b(text.encode(), digest_size=12).hexdigest() for text in texts]
     if Run.allocator.settings.learns:
-        labels = {name: list(prompts[name]) for name in ("data_source", "ability") if name in prompts}
-        Run.allocator.describe(names, prompt_features(chats, labels))
+        columns = {name: list(prompts[name]) for name in (*SOURCE_COLUMNS, *NESTING_COLUMNS) if name in prompts}
+        rows = ({"prompt": chat} | {name: cells[i] for name, cells in columns.items()} for i, chat in enumerate(chats))
+        Run.allocator.describe(names, row_features(rows))
     return names
 
 

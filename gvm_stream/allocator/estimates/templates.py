@@ -13,7 +13,6 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
-from os.path import commonprefix
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -101,6 +100,12 @@ class Templates:
         return index
 
 
+def shared_length(one: str, other: str) -> int:
+    """Return the number of first tokens that two prompts have in common."""
+    differences = (i for i, (a, b) in enumerate(zip(one, other, strict=False)) if a != b)
+    return next(differences, min(len(one), len(other)))
+
+
 def _newest(prompts: dict[int, str]) -> dict[int, str]:
     newest = list(prompts.items())[-RECENT:]
     tokens_from = np.cumsum([len(prompt) for _, prompt in reversed(newest)])
@@ -125,7 +130,8 @@ def _stretches(prompts: list[str], least: int) -> Iterator[Stretch]:
     waiting = [(0, range(len(prompts)))] if len(prompts) >= least else []
     while waiting:
         fork, members = waiting.pop()
-        path = commonprefix([prompts[members[0]], prompts[members[-1]]])
+        first, last = prompts[members[0]], prompts[members[-1]]
+        path = first[: fork + shared_length(first[fork:], last[fork:])]
         yield Stretch(path, path[fork:], len(members))
         waiting += [(len(path), branch) for branch in _branches(prompts, members, len(path), least)]
 

@@ -18,6 +18,7 @@ from gvm_stream.runner.setup.draft import Draft
 from gvm_stream.tasks.cached_datasets import cached_splits
 from gvm_stream.tasks.data.columns import as_text, listed
 from gvm_stream.tasks.data.csv_and_excel import sheet_names
+from gvm_stream.tasks.data.data_files import matches_files
 from gvm_stream.tasks.data.limits import first_rows
 from gvm_stream.tasks.data.sources import reading
 
@@ -44,7 +45,7 @@ def decide_source(draft: Draft, data: str) -> None:
 def _decide_format(draft: Draft, data: str) -> None:
     path = Path(data)
     ending = Path(data.removesuffix(".gz")).suffix[1:].lower()
-    if path.is_file():
+    if path.is_file() or matches_files(data):
         if ending in FILES:
             draft.decide("data.source", ending, "by the ending of the file's name")
         elif "data.source" not in draft:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import math
 from array import array
+from collections.abc import Sequence
 from itertools import islice
 
 import numpy as np
 
 from gvm_stream.config import DataSection
 from gvm_stream.tasks.data.columns import cell, column_names
-from gvm_stream.tasks.data.features import MAX_LABEL_CHARACTERS, label_of
+from gvm_stream.tasks.data.features import DERIVED, MAX_LABEL_CHARACTERS, label_of
 from gvm_stream.tasks.data.json_files import Row
 from gvm_stream.tasks.images.layout import COLUMNS
 from gvm_stream.verify.extraction.extract import gold_answer
@@ -21,7 +22,7 @@ MAX_COLUMNS = 64
 SOLUTION_END = 500
 """Number of last characters of a worked solution in which its box is looked for."""
 MAX_CATEGORIES = 8
-MAX_VALUES = 256
+MAX_VALUES = 512
 ROWS_PER_VALUE = 8
 """Least mean number of rows with the same value."""
 GIVES_AWAY = 0.9
@@ -31,7 +32,7 @@ GIVES_AWAY = 0.9
 class _Column:
     def __init__(self) -> None:
         self.values: dict[str | None, int] = {None: 0}
-        self.codes = array("H")
+        self.codes = array("I")
         """Index into `values` for each row, up to the last one that has a value."""
 
 
@@ -57,15 +58,24 @@ class Categories:
         boxed = "\\boxed" in answer and any(self._columns.values())
         self._answers.append(hash(gold_answer(answer[-SOLUTION_END:]) if boxed else gold_text(answer)))
 
+    def add_derived(self, name: str, values: Sequence[str | None]) -> None:
+        """Take a category that is no column, with a value for each row that was added."""
+        column = _Column()
+        column.codes.extend(column.values.setdefault(value, len(column.values)) for value in values)
+        self._columns[name] = column
+
     def found(self) -> dict[str, list[str | None]]:
-        """Return the values of each category, with one for each row that was added."""
+        """Return the values of each category, with one for each row that was added. A derived one is left
+        out if it divides the rows as an earlier one does."""
         rows, found = len(self._answers), dict[str, list[str | None]]()
         for name, column in self._columns.items():
             if column and len(found) < MAX_CATEGORIES:
                 codes = np.pad(column.codes, (0, rows - len(column.codes))).astype(np.int64)
                 distinct = np.count_nonzero(np.bincount(codes))
                 if 1 < distinct <= rows / ROWS_PER_VALUE and not _leaks_answers(codes, np.array(self._answers)):
-                    found[name] = self.values(name)
+                    values = self.values(name)
+                    if name not in DERIVED or not any(_divide_alike(values, other) for other in found.values()):
+                        found[name] = values
         return found
 
     def values(self, name: str) -> list[str | None]:
@@ -85,6 +95,10 @@ class Categories:
             column.codes.extend([0] * without)
         column.codes.append(column.values.setdefault(label_of(value), len(column.values)))
         return len(column.values) <= MAX_VALUES + 1
+
+
+def _divide_alike(one: Sequence[str | None], other: Sequence[str | None]) -> bool:
+    return len(set(zip(one, other, strict=True))) == len(set(one)) == len(set(other))
 
 
 def _leaks_answers(codes: np.typing.NDArray[np.int64], golds: np.typing.NDArray[np.int64]) -> bool:

@@ -236,6 +236,9 @@ class PromptEncoder:
             return "", ""
         return before, after.rstrip()
 
+    def decode(self, tokens: list[int]) -> str:
+        return str(self._tokenizer.decode(tokens, clean_up_tokenization_spaces=False))
+
     def show(self, prompt: Prompt) -> str:
         """Return a prompt in one line as the model gets it, with control tokens.
 
@@ -243,9 +246,7 @@ class PromptEncoder:
         """
         tokens = np.frombuffer(prompt.tokens, "<i4").tolist()
         text = "".join(
-            f"[{len([*run])} tokens of {stored_path(image)}]"
-            if image
-            else str(self._tokenizer.decode([*run], clean_up_tokenization_spaces=False))
+            f"[{len([*run])} tokens of {stored_path(image)}]" if image else self.decode([*run])
             for image, run in groupby(tokens, lambda token: min(token, 0))
         )
         if len(text) > 2 * SHOWN:

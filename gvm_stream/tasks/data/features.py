@@ -21,6 +21,8 @@ from gvm_stream.tasks.data.json_files import Row, read_json_rows
 from gvm_stream.tasks.data.prompts import Prompt, PromptSet, set_of
 
 MAX_LABEL_CHARACTERS = 100
+FILE, BEGINNING, ENDING = DERIVED = ("data file", "prompt begins", "prompt ends")
+"""Names of the categories that are no columns."""
 
 
 def with_features(prompt: Prompt, row: Row, data: DataSection) -> Prompt:
@@ -112,17 +114,34 @@ def features_of(prompts: PromptSet, data: DataSection) -> Iterator[tuple[list[st
 def outcomes_by_labels(prompts: PromptSet, rollouts: Iterable[tuple[str, bool, int]]) -> list[HeldOutOutcomes]:
     """Return the outcomes of held-out rollouts (prompt, success, tokens) for each combination of labels that training
     prompts have, too."""
+    ignored = _unshared_categories(prompts)
+
+    def shared(labels: tuple[str | None, ...]) -> tuple[str | None, ...]:
+        return tuple(label for i, label in enumerate(labels) if i not in ignored)
+
     outcomes: dict[object, list[tuple[bool, int]]] = defaultdict(list)
     for prompt, success, tokens in rollouts:
-        outcomes[prompts.heldout_labels.get(prompt)].append((success, tokens))
+        if prompt in prompts.heldout_labels:
+            outcomes[shared(prompts.heldout_labels[prompt])].append((success, tokens))
     positions: dict[object, list[int]] = defaultdict(list)
     for position, one in enumerate(prompts.train):
-        if one.labels in outcomes:
-            positions[one.labels].append(position)
+        if (labels := shared(one.labels)) in outcomes:
+            positions[labels].append(position)
     return [
         HeldOutOutcomes(np.array(alike), len(outcomes[labels]), *np.mean(outcomes[labels], axis=0))
         for labels, alike in positions.items()
     ]
+
+
+def _unshared_categories(prompts: PromptSet) -> set[int]:
+    """Return the indices of the derived categories in which most held-out prompts have no value of a training prompt,
+    as when they have a file of their own."""
+    unshared = set()
+    for i in (i for i, name in enumerate(prompts.categories) if name in DERIVED):
+        values = {prompt.labels[i] for prompt in prompts.train}
+        if 2 * sum(labels[i] in values for labels in prompts.heldout_labels.values()) <= len(prompts.heldout_labels):
+            unshared.add(i)
+    return unshared
 
 
 def _filled(value: object) -> object:

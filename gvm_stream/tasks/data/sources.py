@@ -28,6 +28,7 @@ from gvm_stream.tasks.data.arrow import check_files, holds_bytes, spare_address_
 from gvm_stream.tasks.data.column_template import template_columns
 from gvm_stream.tasks.data.columns import cell, column_names, listed, nearest, other_spellings
 from gvm_stream.tasks.data.csv_and_excel import Header, csv_rows, find_separator, sheet_names, sheet_rows
+from gvm_stream.tasks.data.data_files import DataFiles
 from gvm_stream.tasks.data.floats import dataset_rows, parquet_rows
 from gvm_stream.tasks.data.json_files import Row, Rows, json_rows
 from gvm_stream.tasks.data.limits import (
@@ -59,6 +60,8 @@ class RawRow(NamedTuple):
     column."""
     total_label: str = ""
     """The cell that marks the row as a total of other rows, such as "Total:"; empty for an ordinary row."""
+    file: str = ""
+    """Name of its file, if a pattern or a folder has named that."""
 
 
 TEXTS = ("jsonl", "json", "csv", "tsv")
@@ -122,7 +125,8 @@ def read_rows(
     where = f"{key} = {path!r}"
     section = key if key != f"data.{split}" else "data"
     read = partial(_dataset_rows, data, path, name, where, Header(data.column_names, alone, section))
-    rows = read()
+    files = DataFiles()
+    rows = files.followed(read(files))
     first = first_rows(rows, ROWS_TO_FIND_COLUMNS, itemgetter(1))
     if not first:
         return
@@ -130,7 +134,7 @@ def read_rows(
     found = dict.fromkeys(column for row in seen for column in column_names(row))
     named = _named_columns(data)
     if "json" in data.file_format(path) and (all_columns or not found.keys() >= named):
-        every = (row for _, row in with_progress(read(), f"the columns of {key}"))
+        every = (row for _, row in with_progress(read(DataFiles()), f"the columns of {key}"))
         seen = RowSample[Row](ROWS_TO_FIND_COLUMNS, lambda row: row, column_names).of(every)
         found |= dict.fromkeys(column for row in seen for column in column_names(row))
     spelled = other_spellings(named - {ANSWER_COLUMN} if data.convention == "trl" else named, found)
@@ -160,9 +164,8 @@ def read_rows(
         if with_options and not total:
             sample.add(row)
         verifier = cell(row, data.verifier_column) if data.verifier_column else None
-        yield RawRow(
-            cell(row, data.prompt_column), cell(row, data.answer_column), verifier, number, row, in_chat, total
-        )
+        prompt, answer = cell(row, data.prompt_column), cell(row, data.answer_column)
+        yield RawRow(prompt, answer, verifier, number, row, in_chat, total, files.of_row(number))
     if with_options:
         _require_choice_answers(data, sample.rows(), where, section)
 
@@ -248,18 +251,18 @@ def reading(where: str, source: str) -> Iterator[None]:
         raise DataError(f'{where} cannot be read with data.source = "{source}": {str(error)[:500]}') from error
 
 
-def _dataset_rows(data: DataSection, path: str, split: str, where: str, header: Header) -> Rows:
+def _dataset_rows(data: DataSection, path: str, split: str, where: str, header: Header, files: DataFiles) -> Rows:
     """Yield the rows of a file or data set with their numbers. Raise DataError if it cannot be read."""
     source = data.file_format(path)
     with reading(where, source):
         if source == "xlsx":
             yield from sheet_rows(path, data.sheet, where, header)
         elif source in TEXTS:
-            pieces = _text_pieces(path)
+            pieces = _text_pieces(path, files)
             yield from json_rows(pieces, where) if "json" in source else csv_rows(pieces, where, header)
         else:
             check_files(Path(path), source, where)
-            for number, row in enumerate(_loaded_rows(data, source, path, split, where), 1):
+            for number, row in enumerate(_loaded_rows(data, source, path, split, where, files), 1):
                 row_size(row, f"{where}, row {number}")
                 yield number, row
 
@@ -270,10 +273,10 @@ def has_semicolons(data: DataSection, split: Split) -> bool:
     path = data.train if split == "train" else data.heldout
     if data.file_format(path) not in ("csv", "tsv") or Path(path).is_fifo():  # a pipe can be read only once
         return False
-    return find_separator(lines_of(_text_pieces(path), path), Header(data.column_names))[0] == ";"
+    return find_separator(lines_of(_text_pieces(path, DataFiles()), path), Header(data.column_names))[0] == ";"
 
 
-def _text_pieces(path: str) -> Iterator[str]:
+def _text_pieces(path: str, files: DataFiles) -> Iterator[str]:
     """Yield the text of a file, which may be compressed, or of all files that a pattern names."""
     file = Path(path)
     if file.suffix[1:].lower() in TEXTS and not (set(path) & set("*?[") and not file.exists()):
@@ -290,24 +293,37 @@ def _text_pieces(path: str) -> Iterator[str]:
     from datasets.utils.file_utils import xopen
 
     manager = StreamingDownloadManager()
-    for name in manager.iter_files(manager.extract(list(DataFilesList.from_patterns([path])))):
-        with xopen(name, "rb") as content:
-            encoding = text_encoding(content)
-        with xopen(name, "rb") as content, io.TextIOWrapper(content, encoding) as text:
-            yield from pieces_of(text)
+    files.expect(paths := list(DataFilesList.from_patterns([path])))
+    for packed in paths:
+        files.opened(packed)
+        for name in manager.iter_files(manager.extract([packed])):
+            with xopen(name, "rb") as content:
+                encoding = text_encoding(content)
+            with xopen(name, "rb") as content, io.TextIOWrapper(content, encoding) as text:
+                yield from pieces_of(text)
 
 
-def _loaded_rows(data: DataSection, source: str, path: str, split: str, where: str) -> Iterator[Row]:
+def _loaded_rows(data: DataSection, source: str, path: str, split: str, where: str, files: DataFiles) -> Iterator[Row]:
     """Yield what `datasets` reads: Parquet, and data sets in folders and on the hub. The rows are streamed, so that
     nothing is left in its cache."""
-    from datasets import load_dataset, load_from_disk
+    from datasets import load_dataset, load_dataset_builder, load_from_disk
     from datasets.exceptions import DatasetsError
 
     folder, rows = Path(path), partial(dataset_rows, images=data.images)
     with tempfile.TemporaryDirectory(prefix="gvm-stream-") as cache:
 
-        def load(builder: str, /, **options: str | bool | None) -> Iterator[Row]:
-            yield from rows(load_dataset(builder, streaming=True, cache_dir=cache, **options))
+        def load(builder: str, /, split: str, **options: str | bool | None) -> Iterator[Row]:
+            dataset = load_dataset(builder, streaming=True, cache_dir=cache, split=split, **options)
+            paths = []
+            if dataset.num_shards > 1 and (source == "parquet" or folder.is_dir()):
+                paths = (load_dataset_builder(builder, cache_dir=cache, **options).config.data_files or {}).get(split)
+            if len(paths or ()) != dataset.num_shards:
+                yield from rows(dataset)
+                return
+            files.expect(paths)
+            for index, file in enumerate(paths):
+                files.opened(file)
+                yield from rows(dataset.shard(len(paths), index))
 
         try:
             if source == "parquet" and folder.is_file() and (data.images or holds_bytes(folder)):

@@ -13,12 +13,14 @@ from gvm_stream.tasks.data.categories import Categories
 from gvm_stream.tasks.data.chat_template import PromptEncoder
 from gvm_stream.tasks.data.decimal_commas import DecimalCommas
 from gvm_stream.tasks.data.duplicates import Repeats
+from gvm_stream.tasks.data.features import FILE
 from gvm_stream.tasks.data.limits import NO_MEMORY
 from gvm_stream.tasks.data.prompt_store import ROWS_SHOWN, describe_bad_rows, describe_unused_images
 from gvm_stream.tasks.data.prompts import BadRow, Prompt, label
 from gvm_stream.tasks.data.row_check import Problem, row_kinds
 from gvm_stream.tasks.data.rows.prompt import read_prompts
 from gvm_stream.tasks.data.sources import Split, has_semicolons, source_rows
+from gvm_stream.tasks.data.template_labels import template_labels
 from gvm_stream.tasks.images.marks import SHOWN
 from gvm_stream.tasks.images.store import ImageStore
 from gvm_stream.tasks.images.unused import UnusedImages
@@ -44,12 +46,13 @@ class SourceRows:
         """Result of each row, by its number."""
         self._columns = Categories(source.data)
         self.unused_images = UnusedImages(getattr(source.data, split))
-        numbers = DecimalCommas()
+        numbers, files = DecimalCommas(), list[str | None]()
         try:
             for row, found in read_prompts(source.data, verifier, encoder, split, rows, source.name, store):
                 self.rows[row.number] = found
                 if isinstance(found, Prompt):
                     self._columns.add(row.columns, found.answer)
+                    files.append(row.file or None)
                     if NUMBER_READERS.intersection(row_kinds(row, verifier)):
                         numbers.add(row.number, row.answer)
                 if not source.data.images:
@@ -57,6 +60,10 @@ class SourceRows:
         except MemoryError:
             raise DataError(f"{source.key} = {getattr(source.data, split)!r} {NO_MEMORY}") from None
         self._ids = [prompt.id for prompt in self.prompts().values()]
+        if not source.data.label_columns:
+            templates = template_labels(list(self.prompts().values()), encoder.decode) if encoder else {}
+            for name, values in {FILE: files, **templates}.items():
+                self._columns.add_derived(name, values)
         categories = self._columns.found() if split == "train" and not source.data.label_columns else {}
         self.categories = {name: dict(zip(self._ids, labels, strict=True)) for name, labels in categories.items()}
         """Maps each column that looks like a category, and the id of a prompt, to its value."""
