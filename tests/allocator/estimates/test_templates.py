@@ -109,7 +109,6 @@ def learnable_share(features):
     return rollouts[True] / rollouts.total()
 
 
-@pytest.mark.slow
 def test_every_form_of_a_source_gets_the_gain_of_a_label():
     plain = pool(before=False)
     rows = [
