@@ -9,10 +9,12 @@ import pyarrow as pa
 import pytest
 from pyarrow import parquet
 
+from gvm_stream.broker.migrate.journal import as_written
 from gvm_stream.broker.resume.recovery import initial_state
 from gvm_stream.config.file import load_config
 from gvm_stream.tasks.data.features import outcomes_by_labels
 from gvm_stream.tasks.data.prepare import load_tokenizer, prepare_prompts
+from gvm_stream.tasks.data.prompts import Prompt, PromptSet
 from tests.support import ROOT
 
 SOURCES = ("algebra", "logic", "words")
@@ -127,3 +129,14 @@ def test_a_held_out_file_of_its_own_starts_the_columns_of_several_training_files
     )
     assert prompts.categories == ("task", "data file")
     assert first_evaluation(prompts) == {"1": 1, "2": 0, "3": 0}
+
+
+def test_an_old_journal_is_replayed_without_the_labels_of_templates():
+    tokens = (np.array([i % 2] * 8 + [10 + i], "<i4").tobytes() for i in range(40))
+    train = tuple(Prompt(id=f"train-{i}", text="", tokens=one, answer="1") for i, one in enumerate(tokens))
+    prompts = PromptSet(train=train, heldout=(), bad_rows=(), end_tokens=())
+    state = initial_state(load_config(ROOT / "examples" / "arithmetic.toml"), prompts)
+    design = state.allocator.estimates.population.design
+    today = list(design.names)
+    with as_written(state, None):
+        assert [*design.names, "labels[beginning]", "labels[beginning]"] == today
