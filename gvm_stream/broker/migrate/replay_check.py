@@ -60,7 +60,7 @@ def confirmed_entries(
         return 0 if differs or (planned_in and rounding_decides and not lacks_batches) else len(journal)
     if differs:
         return planned_in.get(confirmed + 1, planned_in[confirmed])
-    return len(journal) if rounds_alike else planned_in.get(confirmed + 1, len(journal))
+    return planned_in.get(confirmed + 1, len(journal)) if rounding_decides and not rounds_alike else len(journal)
 
 
 def _agree(stored: Sequence[StoredGroup], replayed: Sequence[ClosedGroup]) -> bool:
