@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import zlib
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -88,6 +88,7 @@ def arithmetic(folder: Path, prompts: int = 3072) -> Splits:
     return Splits(rows("train", prompts), heldout[:800], heldout[800:], [])
 
 
+@cache
 def for_mixtures(folder: Path) -> Splits:
     """Return enough chains for twenty sources. The held-out ones are those of `arithmetic`, with other kinds."""
     train, *others = arithmetic(folder, CHAINS)

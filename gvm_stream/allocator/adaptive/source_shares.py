@@ -1,4 +1,4 @@
-"""Limits on what whole sources get of the curriculum: those that never succeed, and those that teach nothing."""
+"""Limits on what whole sources get of the curriculum: those that never succeed, are mastered, or teach nothing."""
 
 from __future__ import annotations
 
@@ -13,6 +13,8 @@ PATIENCE = 100
 more of them fail, the likelier it is that each is out of reach."""
 EXPLORATION = 0.04
 """Share of the draws that they keep after any number of failures, so that one is found when it comes within reach."""
+MASTERED = 2 / 3
+"""Mean pass rate of a source from which its share falls with its failures, of which it has ever fewer to unlearn."""
 MIXED = 0.04
 """Mean of p (1 - p) ** 2 from which a source has mixed outcomes: that of pass rates from 0.045 to 0.77."""
 MAX_LEAD, CHANCE_PROMPTS = 1.2, 2
@@ -28,6 +30,13 @@ def within_patience(shares: Floats, label: Label) -> Floats:
         return shares
     factor = max((PATIENCE / label.failures) ** 2, EXPLORATION * len(shares) / asked)
     return np.where(label.never_succeeded, min(factor, 1) * shares, shares)
+
+
+def without_mastered(shares: Floats, failure_rates: Floats, label: Label) -> Floats:
+    """Return the shares [B], with less for mastered sources. Their slips have variance, but little is left to gain."""
+    _, places, sizes = np.unique(label.source, return_inverse=True, return_counts=True)
+    of_sources = np.bincount(places, failure_rates) / sizes
+    return np.asarray(shares * np.minimum(of_sources / (1 - MASTERED), 1)[places])
 
 
 def balanced(shares: Floats, room_to_learn: Floats, label: Label) -> Floats:
