@@ -21,8 +21,10 @@ MIN_ROLLOUTS = 32
 """Number of rollouts from which a source has a trend."""
 MIXING_GROUPS = 128
 """Number of a source's groups after which the weight of one in `Record.mixing` has decayed to 1/e."""
-PRIOR_MIXING, PRIOR_VARIANCE = 0.5, 0.25
-"""`Record.mixing` before any group, and its weight, which is that of one group at the pass rate 1/2."""
+PRIOR_MIXING, PRIOR_VARIANCE = 0.7, 1.0
+"""`Record.mixing` before any group, and its weight, which is that of four groups at the pass rate 1/2."""
+DOUBT_FAILURES = 8
+"""Number of failures after which a source without a success has half of that."""
 
 
 class Sources(NamedTuple):
@@ -74,23 +76,28 @@ class Trend(msgspec.Struct, array_like=True):
 class Record(msgspec.Struct, array_like=True):
     trend: Trend = msgspec.field(default_factory=Trend)
     successes: int = 0
-    variance_within: float = 0.0
-    variance_expected: float = 0.0
-    """Discounted sums over groups: of the variance of their successes, and of p (1 - p) at their estimated p."""
+    groups: float = 0.0
+    rates: float = 0.0
+    variances: float = 0.0
+    """Discounted number of groups of two or more, and the sums of the means and variances of their successes."""
 
     def add(self, time: float, group: ClosedGroup) -> None:
         for member in group.members:
             self.trend.add(time, member.reward)
         self.successes += group.successes
         if (size := group.successes + group.failures) > 1:
-            (a, b), keep = group.prior, math.exp(-1 / MIXING_GROUPS)
-            self.variance_within = keep * self.variance_within + group.successes * group.failures / size / (size - 1)
-            self.variance_expected = keep * self.variance_expected + a * b / (a + b) ** 2
+            keep = math.exp(-1 / MIXING_GROUPS)
+            self.groups = keep * self.groups + 1
+            self.rates = keep * self.rates + group.successes / size
+            self.variances = keep * self.variances + group.successes * group.failures / size / (size - 1)
 
     @property
     def mixing(self) -> float:
         """Share of p (1 - p) that shows within a group. It is 0 if each prompt either always succeeds or never does."""
-        return (self.variance_within + PRIOR_MIXING * PRIOR_VARIANCE) / (self.variance_expected + PRIOR_VARIANCE)
+        if not self.successes:
+            return PRIOR_MIXING * DOUBT_FAILURES / (DOUBT_FAILURES + self.trend.count)
+        total = self.rates * (1 - self.rates / self.groups) if self.groups else 0.0
+        return (self.variances + PRIOR_MIXING * PRIOR_VARIANCE) / (total + PRIOR_VARIANCE)
 
 
 class Label(NamedTuple):

@@ -50,7 +50,7 @@ class Mixture:
 @pytest.mark.parametrize("seed", range(2))
 def test_sources_that_never_succeed_count_their_failures_together_and_are_still_tried(seed):
     (pool := Mixture(LEARNABLE, SOLVED, HOPELESS, seed=seed)).train(12)
-    learnable, solved, hopeless = pool.train(12)
+    learnable, _, hopeless = pool.train(12)
     assert learnable > 0.85
     assert 0.02 < hopeless < 0.11
 
