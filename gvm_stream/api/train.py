@@ -184,8 +184,9 @@ def train(
         model: A name on the Hugging Face hub, a folder, or a loaded model of transformers or peft. A loaded model has
             the trained weights afterwards. The directory of a run stands for its newest checkpoint.
         data: A list of dicts, a `Dataset`, a `DatasetDict`, a data frame, a file (such as JSON Lines, CSV or Parquet)
-            or a name on the hub. A row has a `prompt`, which is a text or a list of chat messages, and an `answer` if
-            the reward needs one. Other usual names are recognised, or given as `prompt_column` and `answer_column`.
+            or a name on the hub. Several sources are a pattern of files, a list of files, or a dict of data sets by
+            name. A row has a `prompt`, which is a text or a list of chat messages, and an `answer` if the reward needs
+            one. Other usual names are recognised, or given as `prompt_column` and `answer_column`.
         reward: A function, a built-in verifier (such as `"math"`, `"exact"`, `"choice"` or `"code"`), a reward model,
             a list of these to add up, or a dict of them with their weights. By default, a verifier is chosen that
             fits the answers. A function returns a number, and gets what its parameters name: `response`, `answer`,

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from gvm_stream.allocator.adaptive.source_shares import balanced, within_patience, without_mastered
+from gvm_stream.allocator.adaptive.source_shares import balanced, within_patience
 from gvm_stream.allocator.adaptive.sources import Label
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.policies.base import PromptStats
@@ -40,7 +40,7 @@ def preferences(stats: PromptStats, strata: Ints, exponent: float, labels: Seque
     signal, as_hard = _signal(stats, labels), _share_as_hard(stats, exponent)
     cost = stats.cost + stats.group_cost / 2
     value = (signal / cost**COST_POWER) ** exponent
-    failure_rate = _failure_rate(stats)
+    room_to_learn = signal * (1 - stats.posterior.mean())
     found = np.empty(len(signal))
     for own in (strata == stratum for stratum in np.unique(strata)):
         own_labels = [label.take(own) for label in labels]
@@ -56,8 +56,7 @@ def preferences(stats: PromptStats, strata: Ints, exponent: float, labels: Seque
         left, room = (1 - kept).sum(), MAX_PREFERENCE - kept
         by_value = capped_shares(value[own], left, room)
         for label in own_labels:
-            by_value = without_mastered(by_value, failure_rate[own], label)
-            by_value = capped_shares(balanced(by_value, (signal * failure_rate)[own], label), left, room)
+            by_value = capped_shares(balanced(by_value, room_to_learn[own], label), left, room)
         found[own] = kept + by_value
     return found
 
@@ -87,15 +86,9 @@ def _signal(stats: PromptStats, labels: Sequence[Label]) -> Floats:
     drawn too seldom to correct them, so the mixed groups that it has had count at once."""
     variance, p = stats.posterior.reward_variance(), stats.posterior.mean()
     if labels:
-        mixing = np.min([np.where(label.source > 0, label.mixing, np.inf) for label in labels], axis=0)
-        variance = np.maximum(variance, np.where(np.isfinite(mixing), np.minimum(mixing, 1), 0) * p * (1 - p))
+        mixing = np.fmin.reduce([label.mixing for label in labels])
+        variance = np.fmax(variance, np.minimum(mixing, 1) * p * (1 - p))
     return np.minimum(variance + (stats.grades.within if stats.grades else 0), MAX_SIGNAL)
-
-
-def _failure_rate(stats: PromptStats) -> Floats:
-    """A prompt whose graded rewards vary can still improve, even if they all count as successes."""
-    graded = np.minimum(stats.grades.within / MAX_SIGNAL, 1) if stats.grades else 0
-    return np.asarray(np.maximum(stats.posterior.moment(0, 1), graded))
 
 
 def _share_as_hard(stats: PromptStats, exponent: float) -> Floats:

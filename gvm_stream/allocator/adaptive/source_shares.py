@@ -1,4 +1,4 @@
-"""Limits on what whole sources get of the curriculum: those that never succeed, are mastered, or teach nothing."""
+"""Limits on what whole sources get of the curriculum: those that never succeed, and those that teach nothing."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ PATIENCE = 100
 more of them fail, the likelier it is that each is out of reach."""
 EXPLORATION = 0.04
 """Share of the draws that they keep after any number of failures, so that one is found when it comes within reach."""
-MASTERED = 2 / 3
-"""Mean pass rate of a source from which its share falls with its failures, of which it has ever fewer to unlearn."""
 MIXED = 0.04
 """Mean of p (1 - p) ** 2 from which a source has mixed outcomes: that of pass rates from 0.045 to 0.77."""
 MAX_LEAD, CHANCE_PROMPTS = 1.2, 2
 """Such a source gets at most this multiple of an even share for each of its prompts, and for so many more."""
-LAGGING = 0.5
+LAGGING = 0.75
 """Share of their mean slope below which a source counts as not being learned."""
+MAX_SHORTFALL = 30.0
+"""Number of standard errors that counts as certain. It keeps every share above 0."""
 
 
 def within_patience(shares: Floats, label: Label) -> Floats:
@@ -30,13 +30,6 @@ def within_patience(shares: Floats, label: Label) -> Floats:
         return shares
     factor = max((PATIENCE / label.failures) ** 2, EXPLORATION * len(shares) / asked)
     return np.where(label.never_succeeded, min(factor, 1) * shares, shares)
-
-
-def without_mastered(shares: Floats, failure_rates: Floats, label: Label) -> Floats:
-    """Return the shares [B], with less for mastered sources. Their slips have variance, but little is left to gain."""
-    _, places, sizes = np.unique(label.source, return_inverse=True, return_counts=True)
-    of_sources = np.bincount(places, failure_rates) / sizes
-    return np.asarray(shares * np.minimum(of_sources / (1 - MASTERED), 1)[places])
 
 
 def balanced(shares: Floats, room_to_learn: Floats, label: Label) -> Floats:
@@ -60,8 +53,8 @@ def balanced(shares: Floats, room_to_learn: Floats, label: Label) -> Floats:
 
 
 def _trust(slope: Floats, error: Floats) -> Floats:
-    """Return for each source how well its slope agrees with being learned, from 0 to 1."""
-    known = np.isfinite(error)
-    wanted = LAGGING * np.maximum(slope[known], 0).mean() if known.any() else 0.0
-    shortfall = np.maximum(wanted - slope, 0) / error
-    return np.asarray(np.exp(-shortfall.clip(max=30)))
+    """Return for each source how well its slope agrees with being learned, from 0 to 1. Slopes are noisy, so a source
+    has to keep up only with what the sources have shown beyond their errors, and a fall counts as a standstill."""
+    wanted = LAGGING * np.maximum(slope - error, 0).mean()
+    shortfall = np.maximum(wanted - np.maximum(slope, 0), 0) / error
+    return np.asarray(np.exp(-shortfall.clip(max=MAX_SHORTFALL)))

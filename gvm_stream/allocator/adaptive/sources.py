@@ -108,6 +108,7 @@ class Label(NamedTuple):
     error: Floats
     """As in `Trend.slope`."""
     mixing: Floats
+    """As in `Record.mixing`; NaN for a prompt without a source."""
     never_succeeded: Bools
     failures: int
     """Number of rollouts of all sources of this label that have never succeeded."""
@@ -140,7 +141,7 @@ class SourceRecords(msgspec.Struct):
             source=sources.of_prompts,
             slope=slope[places],
             error=error[places],
-            mixing=np.array([record.mixing for record in records])[places],
+            mixing=np.where(has_source, [record.mixing for record in records], np.nan)[places],
             never_succeeded=(has_source & [not record.successes for record in records])[places],
             failures=sum(record.trend.count for record in map(self._record, sources.every) if not record.successes),
         )

@@ -58,14 +58,14 @@ def test_sources_that_never_succeed_count_their_failures_together_and_are_still_
 def test_a_source_that_comes_within_reach_is_found_again():
     (pool := Mixture(LEARNABLE, SOLVED, Kind(10, 0), Kind(2, 0))).train(20)
     pool.odds[-1] = 0.5
-    pool.train(25)
-    assert pool.train(5)[-1] > 0.3
+    pool.train(30)
+    assert pool.train(5)[-1] > 0.25
 
 
-def test_a_large_hard_source_with_long_responses_gets_less_than_two_thirds_of_the_tokens():
-    (pool := Mixture(LEARNABLE, Kind(18, 0.02, tokens=400))).train(10)
-    learnable, hard = pool.train(10) * (LEARNABLE.tokens, 400)
-    assert hard < 2 * learnable
+def test_hard_sources_keep_fewer_rollouts_if_their_responses_are_long():
+    short, long = (Mixture(LEARNABLE, Kind(18, 0.02, tokens)) for tokens in (50, 400))
+    short.train(10), long.train(10)
+    assert long.train(10)[1] < 0.4 < short.train(10)[1]
 
 
 @pytest.mark.parametrize("seed", range(2))

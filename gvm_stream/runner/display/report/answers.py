@@ -117,7 +117,7 @@ def next_change(report: RunReport, verdict: RunVerdict) -> Conclusion:
     warnings = [_sentence(f"{cause.label}: {cause.text}") for cause in found]
     advice = [verdict.advice] if verdict.advice else []
     if report["outcome"] == "failed":
-        resume = "If the run has kept its state, `gvm-stream run --resume` then continues it."
+        resume = "If the run has kept its state, a resume then continues it."
         points = [_sentence(report["reason"]), *warnings, *advice]
         return Conclusion(question, "Mend what stopped the run", "bad", "", resume, points)
     if verdict.finding is RunFinding.WORSE:
@@ -126,7 +126,7 @@ def next_change(report: RunReport, verdict: RunVerdict) -> Conclusion:
         answer = faults[0].remedy or f"Look into {counted(len(faults), 'warning')}"
         return Conclusion(question, answer, "bad", "", points=warnings + advice)
     if report["outcome"] == "interrupted":
-        text = "No fault was found so far. `gvm-stream run --resume` continues the run."
+        text = "No fault was found so far. A resume continues the run."
         return Conclusion(question, "Finish the run", "unclear", text, points=advice)
     if found:
         return Conclusion(question, found[0].remedy, "unclear", warnings[0])
