@@ -10,7 +10,17 @@ import numpy as np
 import pytest
 
 from benchmarks.gpu import batch_seconds
-from benchmarks.quality.long_races import instructions, lags, noisy, own_gain, parts, precision, recall, savings
+from benchmarks.quality.long_races import (
+    instructions,
+    lags,
+    mixtures,
+    noisy,
+    own_gain,
+    parts,
+    precision,
+    recall,
+    savings,
+)
 from benchmarks.quality.long_races.control import keys_of_control, verdicts
 from benchmarks.quality.long_races.gpu_seconds import rates
 from benchmarks.quality.long_races.results import mean, read, saving, with_checkpoints
@@ -193,3 +203,42 @@ def test_recorded_runs_get_the_verdicts_of_compare_with_their_trained_tokens(tra
         )
     (results := tmp_path / "results.jsonl").write_text("\n".join(map(json.dumps, lines)))
     assert f"Does arm 2 need fewer tokens than arm 1? {answer}. " in " ".join(verdicts(read(results)))
+
+
+def test_the_manual_and_the_readme_have_the_recorded_races_on_mixtures():
+    recorded = RACES.with_name("mixtures.jsonl")
+    assert {json.loads(line)["trial"] for line in recorded.read_text().splitlines()} <= {*map(str, mixtures.trials())}
+    for table in (mixtures.headline, mixtures.table):
+        assert f"\n\n{table(recorded)}\n\n" in MANUAL
+    _, start, control, own = next(mixtures.complete(recorded))
+    assert f"{saving(start, [own], control, 'cost').times:.0f} times cheaper" in (ROOT / "README.md").read_text()
+
+
+@pytest.mark.parametrize(
+    ("task", "sources"),
+    [
+        ("mixture_2", {"learnable": 2, "solved": 6, "hopeless": 12}),
+        ("traps", {"learnable": 2, "solved": 6, "later": 2, "guess": 1, "hopeless": 9}),
+    ],
+)
+def test_each_source_of_a_mixture_has_its_own_prompts_of_its_kind(task, sources, tmp_path):
+    rows = TASKS[task].splits(tmp_path).train
+    assert Counter(row["kind"].split()[0] for row in rows) == {kind: 200 * count for kind, count in sources.items()}
+    assert len({row["prompt"] for row in rows}) == 4000
+    for row in rows:
+        assert row["kind"].startswith("solved") == (row["hard_steps"] == 0)
+        if not row["kind"].startswith("guess"):
+            assert TASKS[task].reward(row["solution"], row["answer"]) != row["kind"].startswith("hopeless")
+
+
+@pytest.mark.parametrize(
+    ("response", "reward"),
+    [
+        ("7+5=12\n12*3=36\n####36", 1),
+        ("7+5=12\n12*3=33\n####33", 1 / 3),
+        ("7+5=12\n####36\n####36\n####36", 3 / 4),
+        ("", 0),
+    ],
+)
+def test_the_graded_reward_is_the_share_of_right_totals(response, reward):
+    assert TASKS["graded"].reward(response, "12 36 36") == reward

@@ -123,6 +123,15 @@ def test_preferences_have_the_mean_1_and_keep_their_bound_however_few_prompts_ar
     assert found[rates == 0.5].min(initial=1) >= 0.6
 
 
+@pytest.mark.parametrize("tokens", [50, 400])
+def test_hard_prompts_keep_about_half_of_the_tokens_however_long_their_responses_are(tokens):
+    hard = np.arange(1000) >= 100
+    posterior, cost = Posterior.exactly(np.where(hard, 0.012, 0.3)), np.where(hard, tokens, 50.0)
+    stats = Pool([0.5] * 1000).allocator.planner.prompt_stats(np.arange(1000), 0)
+    found = curriculum.preferences(replace(stats, posterior=posterior, prior=posterior, cost=cost), 0 * hard, 2)
+    assert 0.45 < np.average(hard, weights=found * cost) < 0.6
+
+
 def test_dead_prompts_get_few_of_the_tokens():
     pool = Pool([0.5, 0.0, 1.0, 1.0, 1.0] * 60, prompts_per_step=32)
     groups = pool.groups(10, after=40)
