@@ -14,7 +14,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from gvm_stream.allocator.adaptive.source_shares import balanced, within_patience
-from gvm_stream.allocator.adaptive.sources import Label
+from gvm_stream.allocator.adaptive.sources import SourceFacts
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.policies.base import PromptStats
 from gvm_stream.allocator.selection.inclusion import capped_shares
@@ -34,7 +34,7 @@ STRENGTH_GAINS = 1.05, 1.25
 """Gains at which the curriculum begins, and at which it has its full strength."""
 
 
-def preferences(stats: PromptStats, strata: Ints, exponent: float, labels: Sequence[Label] = ()) -> Floats:
+def preferences(stats: PromptStats, strata: Ints, exponent: float, labels: Sequence[SourceFacts] = ()) -> Floats:
     """Return the curriculum weights at full strength [B], whose mean is 1 in each stratum. A success counts the same in
     every task, whatever its reward."""
     signal, as_hard = _signal(stats, labels), _share_as_hard(stats, exponent)
@@ -67,7 +67,7 @@ def curriculum_weights(preferences: Floats, strength: float) -> Floats:
 
 
 def expected_gain(
-    stats: PromptStats, preferences: Floats, reliability: float = 1.0, labels: Sequence[Label] = ()
+    stats: PromptStats, preferences: Floats, reliability: float = 1.0, labels: Sequence[SourceFacts] = ()
 ) -> float:
     """Return the signal per token of a draw by these preferences, relative to a uniform draw. The preferences follow
     the errors of the estimates too, so differences in signal count only by their `reliability`, from 0 to 1."""
@@ -81,7 +81,7 @@ def strength_at(gain: float) -> float:
     return round(float(np.interp(gain, STRENGTH_GAINS, (0, 1))), 2)
 
 
-def _signal(stats: PromptStats, labels: Sequence[Label]) -> Floats:
+def _signal(stats: PromptStats, labels: Sequence[SourceFacts]) -> Floats:
     """Among many dead sources, the estimates can take the prompts of a live one for all or nothing. It would then be
     drawn too seldom to correct them, so the mixed groups that it has had count at once."""
     variance, p = stats.posterior.reward_variance(), stats.posterior.mean()

@@ -30,7 +30,7 @@ from gvm_stream.allocator.adaptive.missing_verdicts import GroupVerdicts
 from gvm_stream.allocator.adaptive.rounds import coefficients_at_target, next_round, with_progress
 from gvm_stream.allocator.adaptive.rule import SLACK, Adaptive, Candidates, Forecast
 from gvm_stream.allocator.adaptive.short_pool import different_prompts, runs_short, size_factors
-from gvm_stream.allocator.adaptive.sources import Label, Sources, sources_of
+from gvm_stream.allocator.adaptive.sources import SourceFacts, Sources, sources_of
 from gvm_stream.allocator.adaptive.subsampling import WorkSums
 from gvm_stream.allocator.adaptive.variance import PromptEvidence
 from gvm_stream.allocator.arrays import Bools, Floats, Ints
@@ -283,7 +283,7 @@ class AdaptivePlanner(GroupPlanner):
     def _preferences(self, stats: PromptStats, strata: Ints) -> Floats:
         return self.policy.preferences(stats, strata, self._labels(stats.prompts))
 
-    def _labels(self, prompts: Ints) -> list[Label]:
+    def _labels(self, prompts: Ints) -> list[SourceFacts]:
         return [self.feedback.sources.of(sources) for sources in self._sources(prompts)]
 
     def _sources(self, prompts: Ints) -> list[Sources]:

@@ -31,7 +31,7 @@ import numpy as np
 
 from gvm_stream.allocator.adaptive.baseline import PriorBaseline
 from gvm_stream.allocator.adaptive.curriculum import curriculum_weights, preferences
-from gvm_stream.allocator.adaptive.sources import Label
+from gvm_stream.allocator.adaptive.sources import SourceFacts
 from gvm_stream.allocator.adaptive.subsampling import Subsampling
 from gvm_stream.allocator.adaptive.variance import PromptEvidence, predicted_variance
 from gvm_stream.allocator.arrays import Floats, Ints
@@ -106,7 +106,7 @@ class Adaptive(Policy, frozen=True, kw_only=True):
             return None
         return Costs(generated_token=1, trained_token=self.training_cost)
 
-    def preferences(self, stats: PromptStats, strata: Ints, labels: Sequence[Label] = ()) -> Floats:
+    def preferences(self, stats: PromptStats, strata: Ints, labels: Sequence[SourceFacts] = ()) -> Floats:
         """Return the curriculum weights at full strength [B], whose mean is 1 in each stratum."""
         return preferences(stats, strata, self.curriculum, labels)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from gvm_stream.allocator.adaptive.sources import Label
+from gvm_stream.allocator.adaptive.sources import SourceFacts
 from gvm_stream.allocator.arrays import Floats
 from gvm_stream.allocator.selection.inclusion import capped_shares
 
@@ -23,7 +23,7 @@ MAX_SHORTFALL = 30.0
 """Number of standard errors that counts as certain. It keeps every share above 0."""
 
 
-def within_patience(shares: Floats, label: Label) -> Floats:
+def within_patience(shares: Floats, label: SourceFacts) -> Floats:
     """Return the shares [B] that hard prompts keep, with less for the sources that have never succeeded."""
     asked = shares[label.never_succeeded].sum()
     if label.failures <= PATIENCE or not asked:
@@ -32,14 +32,14 @@ def within_patience(shares: Floats, label: Label) -> Floats:
     return np.where(label.never_succeeded, min(factor, 1) * shares, shares)
 
 
-def balanced(shares: Floats, room_to_learn: Floats, label: Label) -> Floats:
+def balanced(shares: Floats, room_to_learn: Floats, label: SourceFacts) -> Floats:
     """Return the shares [B], divided more evenly among the sources with mixed outcomes. Their total stays.
 
     Guesses have the most reward variance of all, and are often short, so they would take over. Only time tells them
     from what can be learned: a source whose reward does not rise like that of the others is held to less and less.
     """
     sources, first, places, sizes = np.unique(label.source, return_index=True, return_inverse=True, return_counts=True)
-    totals = np.bincount(places, shares)
+    totals = np.asarray(np.bincount(places, shares), np.float64)
     mixed = np.bincount(places, room_to_learn) / sizes >= MIXED
     if mixed.sum() < 2:
         return shares

@@ -20,9 +20,9 @@ from gvm_stream.allocator.types import ClosedGroup
 MIN_ROLLOUTS = 32
 """Number of rollouts from which a source has a trend."""
 MIXING_GROUPS = 128
-"""Number of a source's groups after which the weight of one in `Record.mixing` has decayed to 1/e."""
+"""Number of a source's groups after which the weight of one in `SourceRecord.mixing` has decayed to 1/e."""
 PRIOR_MIXING, PRIOR_VARIANCE = 0.7, 1.0
-"""`Record.mixing` before any group, and its weight, which is that of four groups at the pass rate 1/2."""
+"""`SourceRecord.mixing` before any group, and its weight, which is that of four groups at the pass rate 1/2."""
 DOUBT_FAILURES = 8
 """Number of failures after which a source without a success has half of that."""
 
@@ -73,7 +73,7 @@ class Trend(msgspec.Struct, array_like=True):
         return self.products / self.time_squares / deviation, 1 / math.sqrt(self.time_squares)
 
 
-class Record(msgspec.Struct, array_like=True):
+class SourceRecord(msgspec.Struct, array_like=True):
     trend: Trend = msgspec.field(default_factory=Trend)
     successes: int = 0
     groups: float = 0.0
@@ -100,7 +100,7 @@ class Record(msgspec.Struct, array_like=True):
         return (self.variances + PRIOR_MIXING * PRIOR_VARIANCE) / (total + PRIOR_VARIANCE)
 
 
-class Label(NamedTuple):
+class SourceFacts(NamedTuple):
     """What is known of the sources of B prompts under one label. Arrays are [B]."""
 
     source: Ints
@@ -108,19 +108,23 @@ class Label(NamedTuple):
     error: Floats
     """As in `Trend.slope`."""
     mixing: Floats
-    """As in `Record.mixing`; NaN for a prompt without a source."""
+    """As in `SourceRecord.mixing`; NaN for a prompt without a source."""
     never_succeeded: Bools
     failures: int
     """Number of rollouts of all sources of this label that have never succeeded."""
 
-    def take(self, which: Bools) -> Label:
-        arrays = (self.source, self.slope, self.error, self.mixing, self.never_succeeded)
-        source, slope, error, mixing, never_succeeded = (array[which] for array in arrays)
-        return Label(source, slope, error, mixing, never_succeeded, self.failures)
+    def take(self, which: Bools) -> SourceFacts:
+        return self._replace(
+            source=self.source[which],
+            slope=self.slope[which],
+            error=self.error[which],
+            mixing=self.mixing[which],
+            never_succeeded=self.never_succeeded[which],
+        )
 
 
 class SourceRecords(msgspec.Struct):
-    records: dict[str, Record] = {}
+    records: dict[str, SourceRecord] = {}
     """By the source as text."""
     groups: int = 0
     """Number of groups so far, which is the time of the trends."""
@@ -131,13 +135,13 @@ class SourceRecords(msgspec.Struct):
         for sources in labels:
             for source, group in zip(sources.of_prompts.tolist(), groups, strict=True):
                 if source:
-                    self.records.setdefault(str(source), Record()).add(self.groups, group)
+                    self.records.setdefault(str(source), SourceRecord()).add(self.groups, group)
 
-    def of(self, sources: Sources) -> Label:
+    def of(self, sources: Sources) -> SourceFacts:
         found, places = np.unique(sources.of_prompts, return_inverse=True)
         records, has_source = [self._record(source) for source in found.tolist()], found > 0
         slope, error = np.array([record.trend.slope() for record in records]).T
-        return Label(
+        return SourceFacts(
             source=sources.of_prompts,
             slope=slope[places],
             error=error[places],
@@ -146,5 +150,5 @@ class SourceRecords(msgspec.Struct):
             failures=sum(record.trend.count for record in map(self._record, sources.every) if not record.successes),
         )
 
-    def _record(self, source: int) -> Record:
-        return self.records.get(str(source)) or Record()
+    def _record(self, source: int) -> SourceRecord:
+        return self.records.get(str(source)) or SourceRecord()

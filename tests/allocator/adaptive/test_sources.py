@@ -7,7 +7,7 @@ import pytest
 
 from gvm_stream.allocator import BatchAllocator, Features, Rollouts, Settings
 from gvm_stream.allocator.adaptive.source_shares import balanced
-from gvm_stream.allocator.adaptive.sources import Label, Trend
+from gvm_stream.allocator.adaptive.sources import SourceFacts, Trend
 
 BATCH, PROMPTS = 64, 100
 
@@ -84,7 +84,7 @@ def test_a_source_whose_reward_does_not_rise_like_that_of_another_gets_less():
 )
 def test_a_source_gets_little_more_than_an_even_share_and_a_uniform_one_if_it_lags(slopes, last):
     source, ones = np.repeat([1, 2, 3], 100), np.ones(300)
-    label = Label(source, np.repeat(slopes, 100), ones, ones, np.zeros(300, bool), 0)
+    label = SourceFacts(source, np.repeat(slopes, 100), ones, ones, np.zeros(300, bool), 0)
     assert balanced(np.repeat([1, 1, 26.5], 100), ones, label)[-1] == pytest.approx(last, abs=0.1)
 
 
@@ -111,7 +111,7 @@ def test_balance_keeps_the_total_and_gives_nothing_to_sources_without_mixed_outc
     source = rng.integers(8, size=rng.integers(1, 200))
     slope, error, shares = rng.normal(size=8)[source], rng.exponential(size=8)[source], rng.lognormal(size=8)[source]
     mixed = source < 5
-    found = balanced(shares, 0.1 * mixed, Label(source, slope, error, shares, np.zeros(len(source), bool), 0))
+    found = balanced(shares, 0.1 * mixed, SourceFacts(source, slope, error, shares, np.zeros(len(source), bool), 0))
     assert found.sum() == pytest.approx(shares.sum())
     assert found[~mixed] == pytest.approx(shares[~mixed])
     assert found.min() > 0
