@@ -121,7 +121,9 @@ def _selection(report: RunReport) -> str:
 
 def _spent(report: RunReport) -> str:
     spent = sum((Counter(census.get("spent_tokens", {})) for census in census_by_batch(report).values()), Counter())
-    return f"; such prompts got {1 - spent['active'] / spent.total():.0%} of the tokens" if spent.total() else ""
+    if not spent.total():
+        return ""
+    return f"; {1 - spent['active'] / spent.total():.0%} of the tokens went to prompts then estimated as such"
 
 
 def measures(report: RunReport) -> bool:

@@ -124,8 +124,8 @@ def _named(source: DataSource, measure: Measure) -> str:
     before, after, _ = heldout(source.row, measure)
     if after is None:
         return text
-    start = "" if before is None else f"{share(before)} to "
-    return f"{text} (held-out {start}{share(after)})"
+    start = "" if before is None else f"{share(before)} before, "
+    return f"{text} (held-out {start}{share(after)} after)"
 
 
 def _short(name: str) -> str:

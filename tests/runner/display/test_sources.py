@@ -33,7 +33,7 @@ MIXTURE = {
 ROWS = [
     ("mixture", "4 sources by kind"),
     ("  2 active", "70% of the tokens for 20% of the prompts, pass rate 0.300 to 0.500; "
-                   "words got 40% (held-out 0.250 to 0.500), sums got 30%"),
+                   "words got 40% (held-out 0.250 before, 0.500 after), sums got 30%"),
     ("  1 solved", "5% of the tokens for 20% of the prompts, pass rate 0.980; easy got 5%"),
     ("  1 hopeless", "25% of the tokens for 60% of the prompts, pass rate 0.000; hard got 25%"),
 ]  # fmt: skip
@@ -126,7 +126,7 @@ def test_a_run_that_is_judged_by_its_reward_shows_rewards():
     rewards = {"training_reward": -2.5, "reward_before": -3.0, "reward": -2.0}
     content = run_on(MIXTURE | {"kind: hard": MIXTURE["kind: hard"] | rewards}, graded)
     assert dict(summary_rows(content))["  1 hopeless"].endswith(
-        "reward -2.500; hard got 25% (held-out -3.000 to -2.000)"
+        "reward -2.500; hard got 25% (held-out -3.000 before, -2.000 after)"
     )
     assert source_tables(content)[0].rows[-1].cells[-3:] == ["-2.500", "-3.000", "-2.000"]
 
