@@ -120,6 +120,11 @@ def _onednn() -> Iterator[None]:
 class _Float32Products(dispatch_mode()):  # type: ignore[misc]
     """Multiplies 16-bit matrices as hardware does: sums are float32, and the result is rounded once."""
 
+    @classmethod
+    def ignore_compile_internals(cls) -> bool:
+        """Without this, torch.compile silently compiles nothing in this mode."""
+        return True
+
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # noqa: ANN401
         if func in _PRODUCTS and all(arg.dtype in DROPPED_BITS for arg in args):
             dtype = args[0].dtype

@@ -315,10 +315,10 @@ def _loaded_rows(data: DataSection, source: str, path: str, split: str, where: s
         def load(builder: str, /, split: str, **options: str | bool | None) -> Iterator[Row]:
             dataset = load_dataset(builder, streaming=True, cache_dir=cache, split=split, **options)
             paths: list[str] = []
-            if dataset.num_shards > 1 and (source == "parquet" or folder.is_dir()):
+            if (source == "parquet" or folder.is_dir()) and dataset.num_shards > 1:
                 by_split = load_dataset_builder(builder, cache_dir=cache, **options).config.data_files or {}
                 paths = by_split.get(split, [])
-            if len(paths) != dataset.num_shards:
+            if not paths or len(paths) != dataset.num_shards:
                 yield from rows(dataset)
                 return
             files.expect(paths)

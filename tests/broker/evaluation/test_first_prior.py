@@ -54,7 +54,8 @@ def test_the_first_batch_prefers_labels_with_short_responses_and_mixed_rewards(n
     assert counts["short"] > 3 * max(counts["long"], counts["hard"])
 
 
-def test_the_adaptive_rule_selects_from_its_first_batch_on(tmp_path):
+def test_the_adaptive_rule_selects_from_its_first_batch_on(tmp_path, monkeypatch):
+    monkeypatch.setitem(TOPICS, "long", (1.0, 30))  # solved; two mixed sources would get nearly even shares
     counts = Counter(map(topic, first_batch(*prepared(tmp_path, "run.recipe=recommended"), slots=1000)))
     assert min(counts["short"], counts["hard"]) > 2 * counts["long"]  # hard prompts keep their share
 
