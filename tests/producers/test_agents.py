@@ -175,7 +175,7 @@ def test_what_a_framework_raises_for_a_fault_of_the_model_is_scored(done, name, 
 @pytest.mark.parametrize("how", FAILURES)
 def test_an_agent_that_fails_has_no_reward(done, how):
     assert FAILURES[how] in done["fails", how].verdict.reason
-    assert FAILURES[how] in done["notices"]
+    assert FAILURES["object" if how == "nan" else how] in done["notices"]  # only the first bad result is told
 
 
 def test_the_user_sees_where_an_agent_raised_or_hung(done):
