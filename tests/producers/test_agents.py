@@ -48,7 +48,8 @@ ROUNDS = [
     [("uses_its_client_otherwise",), ("edits",), ("calls_one_tool",)],
     [("is_traced",)],
     [("blames", "MaxTurnsExceeded"), ("blames", "ModelBehaviorError")],
-    [("fails", how) for how in FAILURES if "no reply" not in FAILURES[how]],
+    [("fails", "nan")],  # before "object", since the user is told of the first bad result only
+    [("fails", how) for how in FAILURES if how != "nan" and "no reply" not in FAILURES[how]],
     [("fails", "crash"), ("stands_by", "crash")],
 ]
 TIMED_OUT = [[("fails", "wait")], *([("fails", how), ("stands_by", how)] for how in STOPPING_OTHERS[:2])]
@@ -175,7 +176,7 @@ def test_what_a_framework_raises_for_a_fault_of_the_model_is_scored(done, name, 
 @pytest.mark.parametrize("how", FAILURES)
 def test_an_agent_that_fails_has_no_reward(done, how):
     assert FAILURES[how] in done["fails", how].verdict.reason
-    assert FAILURES["object" if how == "nan" else how] in done["notices"]  # only the first bad result is told
+    assert FAILURES[how] in done["notices"]
 
 
 def test_the_user_sees_where_an_agent_raised_or_hung(done):
