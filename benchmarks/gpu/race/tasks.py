@@ -36,22 +36,22 @@ def last_number(response: str, answer: str) -> float:
 def coin(data: Path) -> Task:
     """For timing: GSM8K's prompts, each with a pass rate of its own. There is nothing to learn."""
     rates = random.Random(3)
-    rows = [row | {"answer": str(int(1000 * rates.betavariate(0.6, 0.6)))} for row in _gsm8k(data, "train")]
+    rows = [row | {"answer": str(int(1000 * rates.betavariate(0.6, 0.6)))} for row in gsm8k(data, "train")]
     return Task(rows[64:], rows[:64], toss, 512)
 
 
 def problems(data: Path) -> Task:
     """Word problems: 2,500 of GSM8K, which a small model seldom solves, among about as many easier ones."""
     easy = _easy_problems(data, "train")
-    train = easy[300:] + _gsm8k(data, "train")[:2500]
-    heldout = easy[:300] + _easy_problems(data, "dev")[:400] + _gsm8k(data, "test")[:300]
+    train = easy[300:] + gsm8k(data, "train")[:2500]
+    heldout = easy[:300] + _easy_problems(data, "dev")[:400] + gsm8k(data, "test")[:300]
     return Task(random.Random(2).sample(train, len(train)), heldout, last_number, 320)
 
 
 TASKS = {"coin": coin, "problems": problems}
 
 
-def _gsm8k(data: Path, split: str) -> list[Row]:
+def gsm8k(data: Path, split: str) -> list[Row]:
     with gzip.open(data / "gsm8k" / f"{split}.jsonl.gz") as file:
         rows = [json.loads(line) for line in file]
     answers = (row["answer"].rpartition("####")[2].strip().replace(",", "") for row in rows)

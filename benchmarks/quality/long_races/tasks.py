@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from benchmarks.common import sources
 from benchmarks.common import tasks as real
 from benchmarks.common.sources import Row
-from benchmarks.quality.long_races import instructions, recall
+from benchmarks.quality.long_races import instructions, real_mixture, recall
 from benchmarks.quality.long_races.mixed_pools import kind_of, unlabelled, with_traps
 from benchmarks.quality.long_races.noisy import warm_up as with_words
 from benchmarks.quality.long_races.noisy import warm_up_in_bfloat16, with_dead_prompts
@@ -112,6 +112,11 @@ def constraints(folder: Path) -> Splits:
     return Splits(instructions.training_rows(), instructions.tuning_rows(), instructions.proof_rows(), [])
 
 
+def among_problems(folder: Path) -> Splits:
+    """Return the splits of `instructions`, with problems of GSM8K among the training prompts."""
+    return constraints(folder)._replace(train=real_mixture.training_rows(folder))
+
+
 def skills(folder: Path) -> Splits:
     return Splits(*map(of_known_kinds, constraints(folder)))._replace(warm_up=warm_up_rows())
 
@@ -145,6 +150,7 @@ TASKS = {
     "recall": Task(facts, same_result, 16, ARITHMETIC_MODEL, recall.warm_up, sampled_prompts=64, kept_as="facts"),
     "skills": Task(skills, instructions.follows, 32, warm_up=SKILLS_WARM_UP, sampled_prompts=120, kept_as="skills"),
     "instructions": Task(constraints, instructions.follows, 48, real.MODEL, sampled_prompts=24),
+    "real_mixture": Task(among_problems, real_mixture.follows_or_solves, 48, real.MODEL, sampled_prompts=4),
     "slots": Task(slots, SLOTS.reward, SLOTS.max_tokens, real.MODEL, sampled_prompts=64),
     "calls": Task(calls, CALLS.reward, CALLS.max_tokens, real.MODEL, sampled_prompts=64),
 }
