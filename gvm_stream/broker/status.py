@@ -110,6 +110,8 @@ def status(broker: BrokerParts, now: float) -> Status:
     ledgers = allocator.ledger, state.evaluation.ledger
     gain = comparable_gain(allocator)
     recent = [row for row in record.steps[-PACE_BATCHES:] if row.seconds > round(broker.context.seconds_before, 3)]
+    sampled_before = broker.config.allocation.max_lag if broker.context.seconds_before else 0
+    timed = recent[sampled_before:]  # after a resume, the first batches may have had their rollouts already
     return Status(
         run=broker.run,
         phase=phase(broker),
@@ -146,7 +148,7 @@ def status(broker: BrokerParts, now: float) -> Status:
         selects_prompts=allocator.planner.capabilities.draws_prompts,
         batch_seconds=costs.batch_seconds if (costs := broker.dispatcher.state.costs) else {},
         sampled=sum(ledger.ended["scored"] + ledger.ended["unscorable"] for ledger in ledgers),
-        pace_s=(recent[-1].seconds - recent[0].seconds) / (len(recent) - 1) if len(recent) > 1 else 0.0,
+        pace_s=(timed[-1].seconds - timed[0].seconds) / (len(timed) - 1) if len(timed) > 1 else 0.0,
         variance=record.steps[-1].variance if record.steps else None,
         reward_note=record.rewards.note(broker.config),
         harm=state.harm,

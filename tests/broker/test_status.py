@@ -144,6 +144,20 @@ def test_the_time_left_leaves_out_the_start_up_after_a_resume() -> None:
     assert stage.broker.status(stage.now).pace_s == third.seconds - second.seconds
 
 
+def test_the_pace_leaves_out_batches_that_were_sampled_before_a_resume() -> None:
+    stage, _, _ = ready(config(steps=10, max_lag=1), p=4)
+    paces = []
+    for step, seconds in ((1, 1), (2, 10), (3, 0.1), (4, 3)):
+        if step == 2:
+            stage.restart()
+            stage.wait(1)
+        stage.now += seconds
+        stage.play(lambda step=step: stage.broker.status(stage.now).step >= step)
+        paces.append(stage.broker.status(stage.now).pace_s)
+    *_, third, fourth = stage.broker.dispatcher.state.record.steps
+    assert paces == [0, 0, 0, fourth.seconds - third.seconds]
+
+
 @pytest.mark.parametrize(("advantage", "wrong"), [("grpo", False), ("raft", True)])
 def test_a_graded_reward_is_likely_wrong_only_if_training_goes_by_successes(advantage: str, wrong: bool) -> None:
     usual = config(policy="uniform", coefficient="raft" if wrong else "rloo")

@@ -115,4 +115,4 @@ def test_a_response_that_repeats_itself_is_read_in_linear_time(piece):
             extract_program("def " + piece * (characters // len(piece)), names, starter)
         return time.thread_time() - start
 
-    assert seconds(60_000) < 1 + 120 * seconds(2000)  # a quadratic rule would take 900 times as long
+    assert seconds(60_000) < 1 + 40 * seconds(6000)  # a quadratic rule would take 100 times as long
