@@ -22,26 +22,27 @@ from filelock import FileLock, Timeout
 from benchmarks.common.report import say
 from benchmarks.quality.long_races.heldout import accuracies, learning_curve
 from benchmarks.quality.long_races.measure import measure
-from benchmarks.quality.long_races.tasks import TASKS, Splits
+from benchmarks.quality.long_races.tasks import TASKS, Splits, Task
 from benchmarks.quality.long_races.trial import Trial
 from gvm_stream.common.forks.client import wait_for_imports
 from gvm_stream.errors import GvmStreamError
 from gvm_stream.forks.owner import WITH_PROCESSORS, fork_server
 
 
-def warmed_up(task: str, splits: Splits, keep: Path) -> Path:
-    with FileLock(keep / f"{task}.lock"):
-        if not (keep / task).exists():
-            for part in TASKS[task].warm_up(TASKS[task].model, splits.warm_up):
-                part.save_pretrained(keep / f"{task}.new")
-            (keep / f"{task}.new").rename(keep / task)
-    return keep / task
+def warmed_up(task: Task, splits: Splits, keep: Path) -> Path:
+    kept, unfinished = keep / task.kept_as, keep / f"{task.kept_as}.new"
+    with FileLock(f"{kept}.lock"):
+        if not kept.exists():
+            for part in task.warm_up(task.model, splits.warm_up):
+                part.save_pretrained(unfinished)
+            unfinished.rename(kept)
+    return kept
 
 
 def result_of(trial: Trial, folder: Path, own: Path) -> dict[str, object]:
     task = TASKS[trial.task]
     splits, spent = task.splits(folder), {}
-    model = warmed_up(task.kept_as, splits, own.parent) if task.warm_up else Path(task.model)
+    model = warmed_up(task, splits, own.parent) if task.warm_up else Path(task.model)
     if trial.trainer != "start":
         spent, model = measure(trial, model, splits.train, own), own / "model"
     heldout = getattr(splits, trial.split)

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from benchmarks.common.sources import Row
 from benchmarks.quality.long_races.rewards import GUESS
-from examples.arithmetic.mixture import mixture, shuffled, sources, unanswerable
+from examples.arithmetic.mixture import SOURCES, mixture, shuffled, sources, unanswerable
 
 LATER_HARD_STEPS = 4
 """Number of hard steps from which a chain is hardly ever solved, until the model has learned the steps from others."""
@@ -15,8 +17,13 @@ def kind_of(row: Row) -> str:
     return "later" if hard_steps >= LATER_HARD_STEPS else "learnable" if hard_steps else "solved"
 
 
-def unlabelled(rows: list[Row], learnable: int) -> list[Row]:
-    return [row | {"kind": ""} for row in mixture(rows, learnable)]
+def easier(rows: list[Row]) -> list[Row]:
+    """Return twenty learnable sources whose chains have a single hard step, so that most groups have mixed outcomes."""
+    return mixture([row for row in rows if row["hard_steps"] == 1], SOURCES)
+
+
+def unlabelled(pool: Callable[[list[Row]], list[Row]], rows: list[Row]) -> list[Row]:
+    return [row | {"kind": ""} for row in pool(rows)]
 
 
 def with_traps(rows: list[Row]) -> list[Row]:

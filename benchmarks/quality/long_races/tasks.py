@@ -13,7 +13,7 @@ from benchmarks.common import sources
 from benchmarks.common import tasks as real
 from benchmarks.common.sources import Row
 from benchmarks.quality.long_races import instructions, real_mixture, recall
-from benchmarks.quality.long_races.mixed_pools import kind_of, unlabelled, with_traps
+from benchmarks.quality.long_races.mixed_pools import easier, kind_of, unlabelled, with_traps
 from benchmarks.quality.long_races.noisy import warm_up as with_words
 from benchmarks.quality.long_races.noisy import warm_up_in_bfloat16, with_dead_prompts
 from benchmarks.quality.long_races.rewards import right_steps, same_result, same_result_or_coin, same_text
@@ -89,9 +89,9 @@ def arithmetic(folder: Path, prompts: int = 3072) -> Splits:
 
 
 @cache
-def for_mixtures(folder: Path) -> Splits:
+def for_mixtures(folder: Path, count: int = CHAINS) -> Splits:
     """Return enough chains for twenty sources. The held-out ones are those of `arithmetic`, with other kinds."""
-    train, *others = arithmetic(folder, CHAINS)
+    train, *others = arithmetic(folder, count)
     return Splits(train, *([row | {"kind": kind_of(row)} for row in rows] for rows in others))
 
 
@@ -135,7 +135,10 @@ ARITHMETIC_MODEL = str(Path(chains.__file__).with_name("model"))
 SPANS = Task(spans, same_text, 14, warm_up=partial(cut_and_warmed_up, steps=200), pool=first(12_000), kept_as="spans")
 NOISY = Task(arithmetic, same_result, 110, ARITHMETIC_MODEL, with_words, sampled_prompts=32, kept_as="noisy")
 MIXTURE = Task(for_mixtures, same_result, 80, ARITHMETIC_MODEL, sampled_prompts=16)
-LEARNABLE_SOURCES = 20, 10, 5, 2
+MIXTURES = {
+    **{str(count): MIXTURE._replace(pool=partial(mixture, learnable=count)) for count in (2, 10, 20)},
+    "easier": MIXTURE._replace(read=partial(for_mixtures, count=16_000), pool=easier),
+}
 SKILLS_WARM_UP = partial(cut_and_warmed_up, steps=WARM_UP_STEPS)
 TASKS = {
     "spans": SPANS,
@@ -144,8 +147,8 @@ TASKS = {
     "noisy_dead": NOISY._replace(pool=with_dead_prompts),
     "noisy_bfloat16": NOISY._replace(warm_up=warm_up_in_bfloat16, kept_as="noisy_bfloat16"),
     "graded": MIXTURE._replace(read=graded, reward=right_steps),
-    **{f"mixture_{n}": MIXTURE._replace(pool=partial(mixture, learnable=n)) for n in LEARNABLE_SOURCES},
-    **{f"unlabelled_{n}": MIXTURE._replace(pool=partial(unlabelled, learnable=n)) for n in LEARNABLE_SOURCES},
+    **{f"mixture_{name}": task for name, task in MIXTURES.items()},
+    **{f"unlabelled_{name}": task._replace(pool=partial(unlabelled, task.pool)) for name, task in MIXTURES.items()},
     "traps": MIXTURE._replace(pool=with_traps, reward=same_result_or_coin),
     "recall": Task(facts, same_result, 16, ARITHMETIC_MODEL, recall.warm_up, sampled_prompts=64, kept_as="facts"),
     "skills": Task(skills, instructions.follows, 32, warm_up=SKILLS_WARM_UP, sampled_prompts=120, kept_as="skills"),

@@ -46,13 +46,13 @@ def tiny(folder: Path, keep: Path) -> Subject:
 def spans(folder: Path, keep: Path) -> Subject:
     task = TASKS["spans"]
     splits = task.read(folder)
-    return Subject(warmed_up("spans", splits, keep), splits.train[:512], task.reward, task.max_tokens, 128)
+    return Subject(warmed_up(task, splits, keep), splits.train[:512], task.reward, task.max_tokens, 128)
 
 
 def noisy(folder: Path, keep: Path) -> Subject:
     task = TASKS["noisy"]
     splits = task.read(folder)
-    return Subject(warmed_up("noisy", splits, keep), splits.train[:256], task.reward, task.max_tokens, 48)
+    return Subject(warmed_up(task, splits, keep), splits.train[:256], task.reward, task.max_tokens, 48)
 
 
 def smollm2(folder: Path, keep: Path) -> Subject:
