@@ -76,7 +76,8 @@ def _shares_by_kind(report: dict[str, Any]) -> dict[str, float]:
     """Return the share of the rollouts that each kind has got. Numbered sources of one kind count together."""
     shares: dict[str, float] = defaultdict(float)
     for name, category in report["allocation"].get("categories", {}).items():
-        shares[name.split()[1]] += category["rollout_share"] or 0
+        if category["column"] == "kind":
+            shares[name.split()[1]] += category["rollout_share"] or 0
     return {kind: round(share, 3) for kind, share in shares.items()}
 
 

@@ -113,8 +113,9 @@ def constraints(folder: Path) -> Splits:
 
 
 def among_problems(folder: Path) -> Splits:
-    """Return the splits of `instructions`, with problems of GSM8K among the training prompts."""
-    return constraints(folder)._replace(train=real_mixture.training_rows(folder))
+    """Return four constraints of `instructions`, with problems of GSM8K among the training prompts."""
+    train, *others = map(real_mixture.of_quick_kinds, constraints(folder))
+    return Splits(real_mixture.among_problems(train, folder), *others)
 
 
 def skills(folder: Path) -> Splits:
