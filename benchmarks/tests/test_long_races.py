@@ -210,8 +210,9 @@ def test_the_manual_and_the_readme_have_the_recorded_races_on_mixtures():
     assert {json.loads(line)["trial"] for line in recorded.read_text().splitlines()} <= {*map(str, mixtures.trials())}
     for table in (mixtures.headline, mixtures.table):
         assert f"\n\n{table(recorded)}\n\n" in MANUAL
-    _, start, control, own = next(mixtures.complete(recorded))
-    assert f"{saving(start, [own], control, 'cost').times:.0f} times cheaper" in (ROOT / "README.md").read_text()
+    _, start, arms = next(mixtures.complete(recorded))
+    times = saving(start, [arms["default"]], arms["control"], "cost").times
+    assert f"{times:.0f} times cheaper" in (ROOT / "README.md").read_text()
 
 
 @pytest.mark.parametrize(

@@ -3,7 +3,7 @@
     python -m benchmarks.quality.long_races.mixtures > QUEUE
     python -m benchmarks.quality.long_races.mixtures --table KEEP/results.jsonl
 
-The tables have the races whose runs are complete.
+The tables have the arms whose runs are complete.
 """
 
 from __future__ import annotations
@@ -20,43 +20,56 @@ from benchmarks.quality.long_races.table import markdown, ratio
 from benchmarks.quality.long_races.trial import CONTROL, Trial
 
 TRAINING_COST = 0.5
+UNLABELLED = "default, without labels"
 
 
 class Race(NamedTuple):
     name: str
     task: str
-    budget: int
     control_budget: int
-    """In generated plus trained tokens."""
-    control_task: str = ""
-    """The control reads no labels, so it serves for the pool without them too."""
+    budget: int
+    unlabelled_budget: int = 0
+    """In generated plus trained tokens; 0 for no such arm. The control reads no labels, so it serves for both."""
+    start_task: str = "mixture_2"
+    """A task with the same model and held-out prompts."""
+    seeds: range = SEEDS
+    keys: str = ""
 
-    def trials(self, seed: int) -> tuple[Trial, Trial]:
-        control = f"{CONTROL} run.max_total_tokens={self.control_budget}"
-        own = own_arm(self.budget, TRAINING_COST)
-        return Trial(self.control_task or self.task, seed, 0, control), Trial(self.task, seed, 0, own)
-
-    @property
     def start(self) -> Trial:
-        return Trial("graded" if self.task == "graded" else "mixture_2", SEEDS[0], 0, "start")
+        return Trial(self.start_task, SEEDS[0], 0, "start")
+
+    def arms(self, seed: int) -> dict[str, Trial]:
+        arms = {
+            "control": (self.task, f"{CONTROL} run.max_total_tokens={self.control_budget}"),
+            "default": (self.task, own_arm(self.budget, TRAINING_COST)),
+        }
+        if self.unlabelled_budget:
+            task = self.task.replace("mixture", "unlabelled")
+            arms[UNLABELLED] = task, own_arm(self.unlabelled_budget, TRAINING_COST)
+        return {name: Trial(task, seed, 0, f"{arm} {self.keys}".strip()) for name, (task, arm) in arms.items()}
 
 
 RACES = (
-    Race("2 of 20 sources can be learned", "mixture_2", 85_000, 450_000),
-    Race("5 of 20", "mixture_5", 85_000, 220_000),
-    Race("10 of 20", "mixture_10", 120_000, 130_000),
-    Race("all 20", "mixture_20", 110_000, 90_000),
-    Race("2 of 20, without labels", "unlabelled_2", 400_000, 450_000, "mixture_2"),
-    Race("5 of 20, without labels", "unlabelled_5", 220_000, 220_000, "mixture_5"),
-    Race("10 of 20, without labels", "unlabelled_10", 150_000, 130_000, "mixture_10"),
-    Race("all 20, without labels", "unlabelled_20", 110_000, 90_000, "mixture_20"),
-    Race("2 of 20, with guesses and later sources", "traps", 200_000, 450_000),
-    Race("one source, graded reward", "graded", 100_000, 100_000),
+    Race("2 of 20 sources can be learned", "mixture_2", 450_000, 85_000, 350_000),
+    Race("10 of 20", "mixture_10", 130_000, 90_000, 130_000),
+    Race("all 20", "mixture_20", 90_000, 100_000, 100_000),
+    Race("all 20, with easier prompts", "mixture_easier", 70_000, 80_000, 80_000),
+    Race("2 of 20, with guesses and later sources", "traps", 300_000, 120_000),
+    Race("one source, graded reward", "graded", 100_000, 100_000, start_task="graded"),
+    Race(
+        "SmolLM2: instructions among GSM8K",
+        "real_mixture",
+        120_000,
+        33_000,
+        start_task="real_mixture",
+        seeds=SEEDS[:3],
+        keys='model.dtype="bfloat16"',
+    ),
 )
 
 
 def trials() -> list[Trial]:
-    runs = (trial for race in RACES for seed in SEEDS for trial in (race.start, *race.trials(seed)))
+    runs = (trial for race in RACES for seed in race.seeds for trial in (race.start(), *race.arms(seed).values()))
     return list(dict.fromkeys(runs))
 
 
@@ -64,31 +77,37 @@ def _runs(found: Arms, trial: Trial) -> Runs:
     return found.get((trial.task, trial.split, trial.tokens, trial.arm), {})
 
 
-def complete(results: Path) -> Iterator[tuple[Race, float, Runs, Runs]]:
-    """Yield each complete race, with the accuracy before training, the control's runs and the default's."""
+def complete(results: Path) -> Iterator[tuple[Race, float, dict[str, Runs]]]:
+    """Yield each race that has a result, with the accuracy before training, and the runs of its complete arms."""
     found = read(results)
     for race in RACES:
-        control, own = (priced(_runs(found, trial), TRAINING_COST) for trial in race.trials(SEEDS[0]))
-        if control.keys() & own.keys() >= set(SEEDS):
-            yield race, mean(_runs(found, race.start), "greedy"), control, own
+        arms = {name: priced(_runs(found, trial), TRAINING_COST) for name, trial in race.arms(SEEDS[0]).items()}
+        arms = {name: runs for name, runs in arms.items() if runs.keys() >= set(race.seeds)}
+        if arms.keys() >= {"control", "default"}:
+            yield race, mean(_runs(found, race.start()), "greedy"), arms
 
 
 def headline(results: Path) -> str:
     rows = []
-    for race, start, control, own in complete(results):
-        savings = (ratio(saving(start, [own], control, unit)) for unit in ("cost", "seconds"))
+    for race, start, arms in complete(results):
+        control = arms["control"]
+        savings = (
+            ratio(saving(start, [arms[name]], control, unit)) if name in arms else ""
+            for name, unit in (("default", "cost"), (UNLABELLED, "cost"), ("default", "seconds"))
+        )
         rows.append([race.name, f"{mean(control, 'no_signal'):.2f}", *savings])
-    return markdown(("Pool", "The control's groups without signal", "Saving in cost", "In CPU time"), rows)
+    savings = "Saving in cost", "Without labels", "Saving in CPU time"
+    return markdown(("Pool", "The control's groups without signal", *savings), rows)
 
 
 def table(results: Path) -> str:
     rows = []
-    for race, start, control, own in complete(results):
-        for arm, runs in (("control", control), ("default", own)):
+    for race, start, arms in complete(results):
+        for arm, runs in arms.items():
             greedy = interval([run["greedy"] for run in runs.values()])
             of_sources = _of_kind(runs, "shares", "learnable"), _of_kind(runs, "kinds", "solved")
             rows.append([race.name, arm, f"{mean(runs, 'cost') / 1000:.0f}", f"{start:.3f}", greedy, *of_sources])
-    by_source = "Rollouts on learnable sources", "Greedy on solved sources"
+    by_source = "Rollouts on learnable sources", "Greedy on solved prompts"
     return markdown(("Pool", "Arm", "Cost, thousands", "Start", "Greedy", *by_source), rows)
 
 

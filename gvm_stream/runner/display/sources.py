@@ -9,9 +9,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from gvm_stream.allocator.selection.states import MARGIN
 from gvm_stream.runner.display.terminal import share
 from gvm_stream.stream.report.heldout_scores import Measure, measure_of
 from gvm_stream.stream.report.schema import CategoryReport, RunReport
+from gvm_stream.tasks.data.features import DERIVED
 
 WORDS = {"active": "active", "solved": "solved", "hopeless": "hopeless", None: "unknown"}
 """The states in the order in which they are shown."""
@@ -44,6 +46,15 @@ class Mixture(NamedTuple):
         """Share of the prompts that are in sources with little to teach."""
         return prompt_share(self.in_states("solved", "hopeless"))
 
+    @property
+    def set_apart(self) -> float:
+        """That share, in which a source counts less the more its outcomes vary: it may hide one that is active."""
+        return sum(
+            source.prompt_share * (1 - min(rate, 1 - rate) / MARGIN)
+            for source in self.in_states("solved", "hopeless")
+            if (rate := source.row["pass_rate"]) is not None
+        )
+
 
 def prompt_share(sources: list[DataSource]) -> float:
     return sum(source.prompt_share for source in sources)
@@ -55,7 +66,7 @@ def token_share(sources: list[DataSource]) -> float:
 
 def mixtures(report: RunReport) -> list[Mixture]:
     """Return each division of the prompts into several sources. The first sets apart the most prompts as solved or
-    hopeless, whatever tokens they got. An older report has none."""
+    hopeless, whatever tokens they got. Among equals, the user's own columns come first. An older report has none."""
     columns: dict[str | None, list[DataSource]] = {}
     for name, row in report["allocation"].get("categories", {}).items():
         if (tokens := row.get("token_share")) is not None:
@@ -67,7 +78,7 @@ def mixtures(report: RunReport) -> list[Mixture]:
         for column, sources in columns.items()
         if len(sources) > 1
     ]
-    return sorted(found, key=lambda one: (-round(one.without_signal, 6), len(one.sources)))
+    return sorted(found, key=lambda one: (-round(one.set_apart, 2), one.column in DERIVED, len(one.sources)))
 
 
 def overview(mixture: Mixture) -> str:

@@ -95,6 +95,15 @@ def test_the_column_that_sets_apart_the_most_prompts_is_told_and_all_have_tables
     ]
 
 
+@pytest.mark.parametrize(("column", "hopeless_prompts", "pass_rate"), [("topic", 0.9, 0.085), ("prompt ends", 0.76, 0)])
+def test_a_column_that_hides_an_active_source_or_only_repeats_a_label_is_not_told(column, hopeless_prompts, pass_rate):
+    coarse = {
+        f"{column}: a": source("hopeless", hopeless_prompts, 0.5, pass_rate, column=column),
+        f"{column}: b": source("active", 1 - hopeless_prompts, 0.5, 0.3, column=column),
+    }
+    assert list(summary_rows(run_on(coarse | MIXTURE))) == ROWS
+
+
 def test_a_table_has_shares_outcomes_and_held_out_scores_side_by_side():
     (table,) = source_tables(run_on(MIXTURE))
     assert dict(zip(table.header, table.rows[0].cells, strict=True)) == {
