@@ -56,6 +56,7 @@ class RateControl:
         self._batch, self._found, self._logged = 0, BatchKl(), ""
         self._mismatch = 0.0
         """Greatest mismatch of a batch so far."""
+        self._allowed_kl = math.inf
         self._groups: Sequence[SampleGroup] = ()
         self._trained: set[int] = set()
         self._pending: UpdateKl | None = None
@@ -79,7 +80,7 @@ class RateControl:
         steps."""
         self._batch, self._groups, self._trained, self._found = batch, groups, set(), BatchKl()
         if shape := self._shape(batches, groups, updates):
-            bounds = rate_bounds(shape)
+            bounds, self._allowed_kl = rate_bounds(shape), shape.allowed_kl
             self._measured.begin_batch(shape.target_kl, bounds)
             self._given.begin_batch(shape, bounds)
 
@@ -107,8 +108,9 @@ class RateControl:
             self._found = BatchKl(moved.kl, self._measured.state.kl, seconds) if is_finite else BatchKl(seconds=seconds)
 
     def end_batch(self, metrics: StepMetrics) -> BatchKl:
-        """A mismatch of twice its maximum shows at no cost that the policy may have moved, so the next is measured."""
-        if metrics.mismatch > 2 * self._mismatch > 0:
+        """A batch's distance from its sampler shows at no cost that the policy may be moving too fast. The next batch
+        is measured if that distance has jumped, or has crept beyond what is allowed."""
+        if metrics.mismatch > 2 * self._mismatch > 0 or metrics.sampler_kl > self._allowed_kl:
             self._measured.state.due = max(self._measured.state.due, 1)
         self._mismatch = max(self._mismatch, metrics.mismatch)
         if self._is_given and self._trained:
