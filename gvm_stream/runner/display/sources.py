@@ -84,7 +84,8 @@ def mixtures(report: RunReport) -> list[Mixture]:
 def overview(mixture: Mixture) -> str:
     covered = prompt_share(mixture.sources)
     rest = f"; {percent(1 - covered)} of the prompts are in none of them" if covered < 0.995 else ""
-    return f"{len(mixture.sources):,} sources by {mixture.title}{rest}"
+    by = "" if mixture.title == "source" else f" by {mixture.title}"
+    return f"{len(mixture.sources):,} sources{by}{rest}"
 
 
 def by_state(mixture: Mixture, measure: Measure) -> Iterator[tuple[str, str]]:

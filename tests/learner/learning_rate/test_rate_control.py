@@ -60,6 +60,18 @@ def test_the_rate_is_back_twenty_batches_after_outliers_and_a_nan(monkeypatch):
     assert not stats[-1].lr_warning
 
 
+def test_a_policy_that_creeps_away_from_its_sampler_is_measured_in_every_batch():
+    """No batch has twice the distance of those before. Responses of six tokens may be 1/6 nat a token away."""
+    trainer = learner(lr=1e-7)
+    distances = [0.15] * 21 + [0.25, 0.4, 0.7, 0.7, 0.4, 0.4]
+    stats = [
+        trainer.train(k, varied_groups(k, groups=8, off_by=distance, lag=1), lambda: None).stats
+        for k, distance in enumerate(distances)
+    ]
+    assert [one.sampler_kl > 1 / 6 for one in stats[21:]] == [False, False, True, True, False, False]
+    assert [one.update_kl is not None for one in stats[21:]] == [False, False, False, True, True, False]
+
+
 def test_merged_steps_get_the_rate_of_as_many_configured_ones(monkeypatch):
     monkeypatch.setattr("gvm_stream.learner.trainer.affordable_steps", lambda *_: 2)
     merged, configured = learner(mini_batches=4, merge_mini_batches=True), learner(mini_batches=2)
