@@ -18,12 +18,11 @@ import xxhash
 from gvm_stream.api.arguments import Arguments, Findings, shown
 from gvm_stream.api.several_sets import is_set_of_rows, joined
 from gvm_stream.api.trl_notes import NOTES
-from gvm_stream.common.files import write_atomically
+from gvm_stream.common.files import matches_files, write_atomically
 from gvm_stream.config import DataSection
 from gvm_stream.errors import ConfigError, DataError
 from gvm_stream.models.vision.processor import MODEL_TYPES
 from gvm_stream.runner.setup.columns import any_rows
-from gvm_stream.tasks.data.data_files import matches_files
 from gvm_stream.tasks.images.content import file_content, is_base64, is_picture
 from gvm_stream.tasks.images.features import has_image_features, undecoded_rows
 from gvm_stream.tasks.images.layout import folder_of, holds_images, image_parts, images_in, map_images

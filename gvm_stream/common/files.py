@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import glob
 import io
 import json
 import os
@@ -26,6 +27,10 @@ Italian accent, for a word in Windows Cyrillic, Mac Greek or Hebrew."""
 CLOSE = 0.8
 """Share of the confidence in Windows-1250 from which Windows-1252 is taken in its place. English with a pound sign or
 an accent gets about 0.9, and Polish, Czech or Hungarian about 0.3."""
+
+
+def matches_files(pattern: str) -> bool:
+    return any(map(os.path.isfile, glob.iglob(pattern, recursive=True)))
 
 
 def read_limited(path: Path, max_bytes: int, what: str) -> bytes:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import glob
 import logging
 import os
 import re
@@ -16,7 +17,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
-from gvm_stream.common.files import decode_text, read_limited, with_own_inputs
+from gvm_stream.common.files import decode_text, matches_files, read_limited, with_own_inputs
 from gvm_stream.config import Config
 from gvm_stream.config.credentials import referenced, require_no_secrets
 from gvm_stream.config.dotted_keys import dotted, implied_keys, merged, nested, values_of
@@ -267,18 +268,28 @@ def _resolve_paths(config: Config, folder: Path) -> Config:
         found = next((path for path in (folder / value, Path(value)) if value and os.path.exists(path)), None)
         return str(found.absolute()) if found else value
 
+    def resolve_data(value: str) -> str:
+        """The value may also be a pattern of files."""
+        if (path := resolve(value)) != value:
+            return path
+        patterns = (os.path.join(glob.escape(str(base.absolute())), value) for base in (folder, Path()))
+        return next(filter(matches_files, patterns), value)
+
+    def resolve_sets(sets: Mapping[str, S]) -> dict[str, S]:
+        return {name: _replace(one, path=resolve_data(one.path)) for name, one in sets.items()}
+
     def resolve_class(path: str) -> str:
         file, _, name = path.rpartition(":")
         return f"{resolve(file)}:{name}" if file.endswith(".py") else path
 
     data = _replace(
         config.data,
-        train=resolve(config.data.train),
-        heldout=resolve(config.data.heldout),
+        train=resolve_data(config.data.train),
+        heldout=resolve_data(config.data.heldout),
         estimates=resolve(config.data.estimates),
         chat_template=read_template(resolve(config.data.chat_template)),  # the run keeps it, whatever the file becomes
-        train_sets={name: _replace(one, path=resolve(one.path)) for name, one in config.data.train_sets.items()},
-        heldout_sets={name: _replace(one, path=resolve(one.path)) for name, one in config.data.heldout_sets.items()},
+        train_sets=resolve_sets(config.data.train_sets),
+        heldout_sets=resolve_sets(config.data.heldout_sets),
     )
     stream = _replace(config.stream, keys=resolve(config.stream.keys))
     environment = _replace(config.environment, folder=resolve(config.environment.folder))

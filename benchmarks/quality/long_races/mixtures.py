@@ -60,7 +60,7 @@ RACES = (
         "SmolLM2: instructions among GSM8K",
         "real_mixture",
         120_000,
-        33_000,
+        55_000,
         start_task="real_mixture",
         seeds=SEEDS[:3],
         keys='model.dtype="bfloat16"',

@@ -10,6 +10,7 @@ from string import ascii_uppercase
 
 import msgspec
 
+from gvm_stream.common.files import matches_files
 from gvm_stream.config import DataSection
 from gvm_stream.config.data import FILES, TABLES
 from gvm_stream.errors import ConfigError, DataError
@@ -18,7 +19,6 @@ from gvm_stream.runner.setup.draft import Draft
 from gvm_stream.tasks.cached_datasets import cached_splits
 from gvm_stream.tasks.data.columns import as_text, listed
 from gvm_stream.tasks.data.csv_and_excel import sheet_names
-from gvm_stream.tasks.data.data_files import matches_files
 from gvm_stream.tasks.data.limits import first_rows
 from gvm_stream.tasks.data.sources import reading
 

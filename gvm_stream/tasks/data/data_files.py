@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import glob
 import os
 import re
 from bisect import bisect_right
@@ -12,10 +11,6 @@ from gvm_stream.tasks.data.json_files import Rows
 
 SHARD = re.compile(r"-\d+-of-\d+(-[0-9a-f]{16})?(?=\.)")
 """The part in which the names of the shards of one data set differ, as in `train-00001-of-00004.parquet`."""
-
-
-def matches_files(pattern: str) -> bool:
-    return any(map(os.path.isfile, glob.iglob(pattern, recursive=True)))
 
 
 class DataFiles:

@@ -276,6 +276,15 @@ def has_semicolons(data: DataSection, split: Split) -> bool:
     return find_separator(lines_of(_text_pieces(path, DataFiles()), path), Header(data.column_names))[0] == ";"
 
 
+def _files_of(pattern: str) -> list[str]:
+    from datasets.data_files import DataFilesList
+
+    paths: list[str] = DataFilesList.from_patterns([pattern])
+    if not paths:
+        raise FileNotFoundError(pattern)
+    return paths
+
+
 def _text_pieces(path: str, files: DataFiles) -> Iterator[str]:
     """Yield the text of a file, which may be compressed, or of all files that a pattern names."""
     file = Path(path)
@@ -289,11 +298,10 @@ def _text_pieces(path: str, files: DataFiles) -> Iterator[str]:
             yield from pieces_of(text)
         return
     from datasets import StreamingDownloadManager
-    from datasets.data_files import DataFilesList
     from datasets.utils.file_utils import xopen
 
     manager = StreamingDownloadManager()
-    files.expect(paths := list(DataFilesList.from_patterns([path])))
+    files.expect(paths := _files_of(path))
     for packed in paths:
         files.opened(packed)
         for name in manager.iter_files(manager.extract([packed])):
@@ -312,7 +320,7 @@ def _loaded_rows(data: DataSection, source: str, path: str, split: str, where: s
     folder, rows = Path(path), partial(dataset_rows, images=data.images)
     with tempfile.TemporaryDirectory(prefix="gvm-stream-") as cache:
 
-        def load(builder: str, /, split: str, **options: str | bool | None) -> Iterator[Row]:
+        def load(builder: str, /, split: str, **options: list[str] | str | bool | None) -> Iterator[Row]:
             dataset = load_dataset(builder, streaming=True, cache_dir=cache, split=split, **options)
             paths: list[str] = []
             if (source == "parquet" or folder.is_dir()) and dataset.num_shards > 1:
@@ -330,7 +338,7 @@ def _loaded_rows(data: DataSection, source: str, path: str, split: str, where: s
             if source == "parquet" and folder.is_file() and (data.images or holds_bytes(folder)):
                 yield from parquet_rows(path, images=data.images)
             elif source == "parquet":
-                yield from load("parquet", data_files=path, split="train")
+                yield from load("parquet", data_files=_files_of(path), split="train")
             elif saved := cached_splits(path, data.name, data.revision, where) or _saved_splits(folder):
                 if split not in saved:
                     raise DataError(f"{where} has no split {split!r}; its splits are {', '.join(saved)}")

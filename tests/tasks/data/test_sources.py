@@ -12,6 +12,7 @@ from pyarrow import parquet
 from gvm_stream.broker.migrate.journal import as_written
 from gvm_stream.broker.resume.recovery import initial_state
 from gvm_stream.config.file import load_config
+from gvm_stream.errors import DataError
 from gvm_stream.tasks.data.features import outcomes_by_labels
 from gvm_stream.tasks.data.prepare import load_tokenizer, prepare_prompts
 from gvm_stream.tasks.data.prompts import Prompt, PromptSet
@@ -77,6 +78,23 @@ def test_each_file_of_a_pattern_or_folder_is_a_source(source, ending, pattern, t
     assert labels_of_sources(prompts, design) == ["labels['column data file']"]
     assert all(one.labels == (f"{SOURCES[int(one.answer[0]) - 1]}.{ending}",) for one in prompts.train)
     assert first_evaluation(prompts) == {"1": 1, "2": 0, "3": 0}
+
+
+@pytest.mark.parametrize("ending", ["jsonl", "parquet"])
+def test_a_pattern_in_a_file_is_found_from_any_working_directory(ending, tmp_path):
+    (project := tmp_path / "try [2]").mkdir()
+    for i, name in enumerate(SOURCES):
+        write(project / "data" / f"{name}.{ending}", rows_of(i))
+    (project / "run.toml").write_text(f'[model]\npath = "m"\n[data]\ntrain = "data/*.{ending}"\n')
+    pattern = load_config(project / "run.toml").data.train
+    prompts, _ = prepared(f"data.source={ending}", f"data.train={pattern}")
+    assert {one.labels for one in prompts.train} == {(f"{name}.{ending}",) for name in SOURCES}
+
+
+@pytest.mark.parametrize("ending", ["jsonl", "csv", "parquet"])
+def test_a_pattern_without_a_file_is_named_as_missing(ending, tmp_path):
+    with pytest.raises(DataError, match=rf"\*\.{ending}.* does not exist"):
+        prepared(f"data.source={ending}", f"data.train={tmp_path}/*.{ending}")
 
 
 def test_the_shards_of_a_data_set_are_one_source(tmp_path):
