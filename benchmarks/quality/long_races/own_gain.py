@@ -67,9 +67,8 @@ def headline(results: Path) -> str:
     found, rows = read(results), []
     for task, cost, control, own in races(found):
         start = mean(found[task, "proof", 0, "start"], "greedy")
-        savings = (ratio(saving(start, own, control, unit)) for unit in ("cost", "seconds"))
-        rows.append([task, str(cost), lead(own[-1], control), *savings])
-    return markdown(("Task", "A trained token costs", "Lead", "Saving in cost", "In CPU time"), rows)
+        rows.append([task, str(cost), lead(own[-1], control), ratio(saving(start, own, control, "cost"))])
+    return markdown(("Task", "A trained token costs", "Lead", "Saving in cost"), rows)
 
 
 def table(results: Path) -> str:
