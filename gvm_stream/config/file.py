@@ -275,21 +275,19 @@ def _resolve_paths(config: Config, folder: Path) -> Config:
         patterns = (os.path.join(glob.escape(str(base.absolute())), value) for base in (folder, Path()))
         return next(filter(matches_files, patterns), value)
 
-    def resolve_sets(sets: Mapping[str, S]) -> dict[str, S]:
-        return {name: _replace(one, path=resolve_data(one.path)) for name, one in sets.items()}
-
     def resolve_class(path: str) -> str:
         file, _, name = path.rpartition(":")
         return f"{resolve(file)}:{name}" if file.endswith(".py") else path
 
+    train_sets, heldout_sets = config.data.train_sets, config.data.heldout_sets
     data = _replace(
         config.data,
         train=resolve_data(config.data.train),
         heldout=resolve_data(config.data.heldout),
         estimates=resolve(config.data.estimates),
         chat_template=read_template(resolve(config.data.chat_template)),  # the run keeps it, whatever the file becomes
-        train_sets=resolve_sets(config.data.train_sets),
-        heldout_sets=resolve_sets(config.data.heldout_sets),
+        train_sets={name: _replace(one, path=resolve_data(one.path)) for name, one in train_sets.items()},
+        heldout_sets={name: _replace(one, path=resolve_data(one.path)) for name, one in heldout_sets.items()},
     )
     stream = _replace(config.stream, keys=resolve(config.stream.keys))
     environment = _replace(config.environment, folder=resolve(config.environment.folder))
