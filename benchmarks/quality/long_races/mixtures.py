@@ -52,8 +52,8 @@ class Race(NamedTuple):
 RACES = (
     Race("2 of 20 sources can be learned", "mixture_2", 450_000, 85_000, 350_000),
     Race("10 of 20", "mixture_10", 130_000, 90_000, 130_000),
-    Race("all 20", "mixture_20", 90_000, 100_000, 100_000),
-    Race("all 20, with easier prompts", "mixture_easier", 70_000, 80_000, 80_000),
+    Race("all 20", "mixture_20", 90_000, 100_000),
+    Race("all 20, with easier prompts", "mixture_easier", 70_000, 80_000),
     Race("2 of 20, with guesses and later sources", "traps", 300_000, 120_000),
     Race("one source, graded reward", "graded", 100_000, 100_000, start_task="graded"),
     Race(
@@ -111,10 +111,20 @@ def table(results: Path) -> str:
     return markdown(("Pool", "Arm", "Cost, thousands", "Start", "Greedy", *by_source), rows)
 
 
+def traps(results: Path) -> str:
+    rows = [
+        [arm, *(_of_kind(runs, "shares", kind) for kind in ("guess", "later")), _of_kind(runs, "kinds", "later")]
+        for race, _, arms in complete(results)
+        if race.task == "traps"
+        for arm, runs in arms.items()
+    ]
+    return markdown(("Arm", "Rollouts on guesses", "Rollouts on later sources", "Greedy on later prompts"), rows)
+
+
 def _of_kind(runs: Runs, figure: str, kind: str) -> str:
     values = [run[figure][kind] for run in runs.values() if kind in run[figure]]
     return f"{fmean(values):.3f}" if values else ""
 
 
 if __name__ == "__main__":
-    print_queue_or_tables(__doc__, trials, headline, table)
+    print_queue_or_tables(__doc__, trials, headline, table, traps)
