@@ -226,12 +226,15 @@ def test_a_killed_run_has_the_counts_of_the_release_that_wrote_it_and_goes_on(na
 
 
 def swap_prompts(monkeypatch, step):
-    """Let the replay give two groups of a batch each other's prompt, as rounding does with a tie."""
-    plan_batch = OldDecider.plan_batch
+    """Let the replay give two groups of a batch each other's prompt, as rounding does with a tie. It is the first
+    batch from `step` on that the replay plans, since a snapshot may hold the plan of that one."""
+    plan_batch, later = OldDecider.plan_batch, []
 
     def swapped(self, prompts, number, *arguments):
         planned = plan_batch(self, prompts, number, *arguments)
-        if number == step and len(planned) > 1:
+        if number >= step:
+            later.append(number)
+        if number in later[:1] and len(planned) > 1:
             first, last = planned[0], planned[-1]
             planned[0], planned[-1] = first._replace(prompt=last.prompt), last._replace(prompt=first.prompt)
         return planned
