@@ -18,7 +18,7 @@ import xxhash
 from gvm_stream.api.arguments import Arguments, Findings, shown
 from gvm_stream.api.several_sets import is_set_of_rows, joined
 from gvm_stream.api.trl_notes import NOTES
-from gvm_stream.common.files import matches_files, write_atomically
+from gvm_stream.common.files import absolute_if_found, write_atomically
 from gvm_stream.config import DataSection
 from gvm_stream.errors import ConfigError, DataError
 from gvm_stream.models.vision.processor import MODEL_TYPES
@@ -69,7 +69,7 @@ def data_source(data: Data, name: str, stem: Path, *, images: bool = False, note
     those that the rows hold go to a store beside `stem`. If a value does not stay what it is, that is added to `notes`.
     """
     if isinstance(data, str | PathLike):
-        return str(Path(data).absolute()) if Path(data).exists() or matches_files(fspath(data)) else fspath(data)
+        return absolute_if_found(fspath(data))
     given: Any = data
     if isinstance(given, Mapping) or not hasattr(given, "__len__"):
         raise DataError(f"{name} is of type {type(given).__name__}, expected a Dataset, a list of dicts or a path")

@@ -33,6 +33,17 @@ def matches_files(pattern: str) -> bool:
     return any(map(os.path.isfile, glob.iglob(pattern, recursive=True)))
 
 
+def absolute_if_found(name: str, *folders: Path) -> str:
+    """Return a path or a pattern of files as an absolute one, from the first of these folders in which it is found, or
+    else from the working directory. Any other name, such as one on the hub, stays as it is."""
+    for folder in (*folders, Path()):
+        if name and os.path.exists(folder / name):
+            return str((folder / name).absolute())
+        if matches_files(pattern := os.path.join(glob.escape(str(folder.absolute())), name)):
+            return pattern
+    return name
+
+
 def read_limited(path: Path, max_bytes: int, what: str) -> bytes:
     """Return the content of `path`, which may be a pipe or a device. Raise ConfigError if it cannot be read or has more
     than `max_bytes`. The message begins with `what`, such as "configuration file", and the path."""

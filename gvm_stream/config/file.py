@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import glob
 import logging
 import os
 import re
@@ -17,7 +16,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
-from gvm_stream.common.files import decode_text, matches_files, read_limited, with_own_inputs
+from gvm_stream.common.files import absolute_if_found, decode_text, read_limited, with_own_inputs
 from gvm_stream.config import Config
 from gvm_stream.config.credentials import referenced, require_no_secrets
 from gvm_stream.config.dotted_keys import dotted, implied_keys, merged, nested, values_of
@@ -269,11 +268,7 @@ def _resolve_paths(config: Config, folder: Path) -> Config:
         return str(found.absolute()) if found else value
 
     def resolve_data(value: str) -> str:
-        """The value may also be a pattern of files."""
-        if (path := resolve(value)) != value:
-            return path
-        patterns = (os.path.join(glob.escape(str(base.absolute())), value) for base in (folder, Path()))
-        return next(filter(matches_files, patterns), value)
+        return absolute_if_found(value, folder)
 
     def resolve_class(path: str) -> str:
         file, _, name = path.rpartition(":")

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from gvm_stream.common.files import absolute_if_found
 from gvm_stream.common.gpu_info import visible_gpus
 from gvm_stream.common.processes.system import usable_cpus
 from gvm_stream.config import BUDGETS, Config, DataSection, VerifierSection
@@ -68,7 +69,7 @@ def decide(model: str, data: str, overrides: AnyOverrides = (), *, out: Path = P
     """Return the configuration for a model and a data set, as it would be written to `out`. Nothing is written or
     printed. The values of `overrides` are final, and errors are in their wording."""
     if out.parent != Path():  # relative paths would be taken for those of its folder
-        model, data = (str(Path(name).absolute()) if os.path.exists(name) else name for name in (model, data))
+        model, data = absolute_if_found(model), absolute_if_found(data)
     draft = Draft(str(out), overrides)
     source = with_revision(model, str(draft.given("model.revision")))
     require_cached(source)  # before the slow imports
@@ -80,7 +81,7 @@ def decide(model: str, data: str, overrides: AnyOverrides = (), *, out: Path = P
     size, tiny = shape.parameters, shape.parameters < TINY
 
     # What follows from the arguments alone.
-    draft.decide("run.dir", f"runs/{Path(data).stem}", "below the folder in which the run is started")
+    draft.decide("run.dir", f"runs/{_run_name(data)}", "below the folder in which the run is started")
     if not any(draft.given(f"run.{budget}") for budget in BUDGETS):
         draft.decide("run.steps", 100, "batches; a run that has ended continues with --resume and more steps")
     draft.decide("model.path", model, f"{float(f'{size / 1e6:.3g}'):,g} million parameters")
@@ -239,3 +240,9 @@ def _prefer_shared_prefixes(draft: Draft, source: str) -> None:
         model = load_skeleton(source)
         if attends_to_all(model, config.max_length) and not sharing_problem(model):
             draft.revise("producer.engine", "transformers", "on a CPU, it starts sooner than vLLM and keeps up here")
+
+
+def _run_name(data: str) -> str:
+    """Return the name of the data, or of the folder of a pattern. A shell would expand a name such as `*`."""
+    names = Path(data).stem, *reversed(Path(data).parent.parts)
+    return next((name for name in names if not set(name) & set("*?[/")), "run")

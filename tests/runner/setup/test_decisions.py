@@ -3,6 +3,7 @@
 import json
 import shutil
 import tomllib
+from glob import glob
 from itertools import product
 
 import pytest
@@ -125,6 +126,16 @@ def test_a_dataset_is_measured_on_its_own_test_split(tmp_path):
     data = load_config(out).data
     assert (data.source, data.answer_column) == ("hub", "reward_model.ground_truth")
     assert (data.heldout, data.heldout_split) == (data.train, "test")
+
+
+def test_a_pattern_is_found_from_a_file_in_another_folder_and_names_the_run_by_its_folder(tmp_path, monkeypatch):
+    (folder := tmp_path / "try [2]" / "sums").mkdir(parents=True)
+    for name, rows in (("a", SUMS[:50]), ("b", SUMS[50:])):
+        (folder / f"{name}.jsonl").write_text("\n".join(json.dumps({"prompt": q, "answer": a}) for q, a in rows))
+    monkeypatch.chdir(folder.parent)
+    config = decide(str(MODEL), "sums/*.jsonl", out=tmp_path / "run.toml").config()
+    assert sorted(glob(config.data.train)) == [str(folder / "a.jsonl"), str(folder / "b.jsonl")]
+    assert config.run.dir == "runs/sums"
 
 
 def test_a_folder_of_files_is_a_dataset(tmp_path):
