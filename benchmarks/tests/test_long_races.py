@@ -207,7 +207,7 @@ def test_recorded_runs_get_the_verdicts_of_compare_with_their_trained_tokens(tra
 
 def test_the_manual_and_the_readme_have_the_recorded_races_on_mixtures():
     recorded = RACES.with_name("mixtures.jsonl")
-    assert {json.loads(line)["trial"] for line in recorded.read_text().splitlines()} <= {*map(str, mixtures.trials())}
+    assert {json.loads(line)["trial"] for line in recorded.read_text().splitlines()} == {*map(str, mixtures.trials())}
     for table in (mixtures.headline, mixtures.table, mixtures.traps):
         assert f"\n\n{table(recorded)}\n\n" in MANUAL
     _, start, arms = next(mixtures.complete(recorded))

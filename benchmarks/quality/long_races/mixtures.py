@@ -20,7 +20,7 @@ from benchmarks.quality.long_races.table import markdown, ratio
 from benchmarks.quality.long_races.trial import CONTROL, Trial
 
 TRAINING_COST = 0.5
-UNLABELLED = "default, without labels"
+SHORTER, UNLABELLED = "default, shorter run", "default, without labels"
 
 
 class Race(NamedTuple):
@@ -29,6 +29,7 @@ class Race(NamedTuple):
     control_budget: int
     budget: int
     unlabelled_budget: int = 0
+    shorter_budget: int = 0
     """In generated plus trained tokens; 0 for no such arm. The control reads no labels, so it serves for both."""
     start_task: str = "mixture_2"
     """A task with the same model and held-out prompts."""
@@ -43,6 +44,8 @@ class Race(NamedTuple):
             "control": (self.task, f"{CONTROL} run.max_total_tokens={self.control_budget}"),
             "default": (self.task, own_arm(self.budget, TRAINING_COST)),
         }
+        if self.shorter_budget:
+            arms[SHORTER] = self.task, own_arm(self.shorter_budget, TRAINING_COST)
         if self.unlabelled_budget:
             task = self.task.replace("mixture", "unlabelled")
             arms[UNLABELLED] = task, own_arm(self.unlabelled_budget, TRAINING_COST)
@@ -51,9 +54,9 @@ class Race(NamedTuple):
 
 RACES = (
     Race("2 of 20 sources can be learned", "mixture_2", 450_000, 85_000, 350_000),
-    Race("10 of 20", "mixture_10", 130_000, 90_000, 130_000),
-    Race("all 20", "mixture_20", 90_000, 100_000),
-    Race("all 20, with easier prompts", "mixture_easier", 70_000, 80_000),
+    Race("10 of 20", "mixture_10", 130_000, 90_000, 130_000, shorter_budget=52_000),
+    Race("all 20", "mixture_20", 90_000, 100_000, 100_000),
+    Race("all 20, with easier prompts", "mixture_easier", 70_000, 80_000, 80_000),
     Race("2 of 20, with guesses and later sources", "traps", 300_000, 120_000),
     Race("one source, graded reward", "graded", 100_000, 100_000, start_task="graded"),
     Race(
@@ -90,14 +93,16 @@ def complete(results: Path) -> Iterator[tuple[Race, float, dict[str, Runs]]]:
 def headline(results: Path) -> str:
     rows = []
     for race, start, arms in complete(results):
-        control = arms["control"]
+        control, own = arms["control"], arms["default"]
+        by_budget = [arms[SHORTER], own] if SHORTER in arms else [own]
         savings = (
-            ratio(saving(start, [arms[name]], control, unit)) if name in arms else ""
-            for name, unit in (("default", "cost"), (UNLABELLED, "cost"), ("default", "seconds"))
+            ratio(saving(start, by_budget, control, "cost")),
+            ratio(saving(start, [arms[UNLABELLED]], control, "cost")) if UNLABELLED in arms else "",
+            ratio(saving(start, [own], control, "seconds")),
         )
         rows.append([race.name, f"{mean(control, 'no_signal'):.2f}", *savings])
-    savings = "Saving in cost", "Without labels", "Saving in CPU time"
-    return markdown(("Pool", "The control's groups without signal", *savings), rows)
+    titles = "Saving in cost", "Without labels", "Saving in CPU time"
+    return markdown(("Pool", "The control's groups without signal", *titles), rows)
 
 
 def table(results: Path) -> str:
