@@ -244,5 +244,5 @@ def _prefer_shared_prefixes(draft: Draft, source: str) -> None:
 
 def _run_name(data: str) -> str:
     """Return the name of the data, or of the folder of a pattern. A shell would expand a name such as `*`."""
-    names = Path(data).stem, *reversed(Path(data).parent.parts)
+    names = Path(data.removesuffix(".gz")).stem, *reversed(Path(data).parent.parts)
     return next((name for name in names if not set(name) & set("*?[/")), "run")

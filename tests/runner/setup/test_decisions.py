@@ -1,5 +1,6 @@
 """`gvm-stream init`: the configuration that it writes for a model and data, and what it asks for."""
 
+import gzip
 import json
 import shutil
 import tomllib
@@ -136,6 +137,12 @@ def test_a_pattern_is_found_from_a_file_in_another_folder_and_names_the_run_by_i
     config = decide(str(MODEL), "sums/*.jsonl", out=tmp_path / "run.toml").config()
     assert sorted(glob(config.data.train)) == [str(folder / "a.jsonl"), str(folder / "b.jsonl")]
     assert config.run.dir == "runs/sums"
+
+
+def test_a_compressed_file_names_the_run_as_the_plain_one_does(tmp_path):
+    lines = (json.dumps({"prompt": question, "answer": answer}) for question, answer in SUMS)
+    (file := tmp_path / "sums.jsonl.gz").write_bytes(gzip.compress("\n".join(lines).encode()))
+    assert decide(str(MODEL), str(file), out=tmp_path / "run.toml").config().run.dir == "runs/sums"
 
 
 def test_a_folder_of_files_is_a_dataset(tmp_path):
