@@ -29,6 +29,11 @@ NAMES = {
 
 IN_PLACE: dict[str, dict[str, tuple[str, ...]]] = {
     "producers/engines/vllm/server_images.py": {"vllm.config:ParallelConfig": ("_api_process_count",)},
+    "learner/precision/gathered_copies.py": {
+        "torch.distributed.fsdp:FSDPModule": ("_get_fsdp_state",),
+        "torch.distributed.fsdp._fully_shard._fsdp_state:FSDPState": ("_fsdp_param_group",),
+        "torch.distributed.fsdp._fully_shard._fsdp_param:FSDPParam": ("_sharded_param_data",),
+    },
     "verify/code/jail/set_layout.py": {"ctypes:pythonapi": ("_PySet_Dummy",)},
     "api/object_state.py": {
         "torch.nn:Module": ("_forward_hooks", "_forward_pre_hooks"),
@@ -64,7 +69,7 @@ IN_PLACE: dict[str, dict[str, tuple[str, ...]]] = {
     "dependencies/children/sitecustomize.py": {"torchvision:": ("_meta_registrations",)},
 }
 """Names that are used where they are, by file and owner: the trainers of other projects can be extended by subclasses
-only, and the two scripts run without gvm-stream on their import path."""
+only, FSDP's names belong to its instances, and the two scripts run without gvm-stream on their import path."""
 
 
 def find(path: str) -> Any:  # noqa: ANN401

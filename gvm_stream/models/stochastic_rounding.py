@@ -36,11 +36,9 @@ def rounded(weight: Tensor, dtype: torch.dtype, row: int = 0, column: int = 0) -
     if dtype not in DROPPED_BITS or weight.dtype == dtype or not weight.numel():
         return weight.to(dtype)
     if isinstance(weight, DTensor):
-        part, first = own_slice(weight)
-        layout = weight.device_mesh, weight.placements
-        return DTensor.from_local(
-            rounded_slice(part, dtype, first), *layout, shape=weight.shape, stride=weight.stride()
-        )
+        copy = torch.empty_like(weight.detach(), dtype=dtype)  # `from_local` would move an offloaded part to the GPU
+        own_slice(copy)[0].copy_(rounded(own_slice(weight)[0], dtype, *own_corner(weight)))
+        return copy
     matrix, spacing = weight.detach().reshape(-1, *weight.shape[-1:] or [1]), 1 << DROPPED_BITS[dtype]
     # The exclusive or of a number for the row and one for the column is uniform, and independent for any two weights.
     of_rows, of_columns = (
@@ -57,11 +55,10 @@ def rounded(weight: Tensor, dtype: torch.dtype, row: int = 0, column: int = 0) -
     return result.reshape(weight.shape)
 
 
-def rounded_slice(part: Tensor, dtype: torch.dtype, first: int) -> Tensor:
-    """Return `rounded(weight, dtype)[first : first + len(part)]`, given that `part` of the weight alone."""
-    if part.dim() < 2:
-        return rounded(part, dtype, column=first)
-    return rounded(part, dtype, row=first * math.prod(part.shape[1:-1]))
+def own_corner(weight: Tensor) -> tuple[int, int]:
+    """Return the row and the column at which this rank's part of a weight begins. A vector is one row."""
+    first = own_slice(weight)[1]
+    return (0, first) if weight.dim() < 2 else (first * math.prod(weight.shape[1:-1]), 0)
 
 
 def own_slice(weight: Tensor) -> tuple[Tensor, int]:

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from gvm_stream.models.stochastic_rounding import rounded, rounded_slice
+from gvm_stream.models.stochastic_rounding import rounded
 
 
 def start_and_steps(count):
@@ -31,7 +31,7 @@ def test_numbers_of_bfloat16_stay_as_they_are_and_no_nan_becomes_a_number():
     assert rounded(of_cuda, torch.bfloat16).isnan().all()
 
 
-@pytest.mark.parametrize("shape", [(300,), (9, 50), (9, 4, 50)])
-def test_a_slice_is_rounded_as_it_is_in_the_whole(shape):
+@pytest.mark.parametrize(("shape", "corner"), [((300,), (0, 5)), ((9, 50), (5, 0)), ((9, 4, 50), (20, 0))])
+def test_a_slice_is_rounded_as_it_is_in_the_whole(shape, corner):
     weight = torch.randn(shape, generator=torch.Generator().manual_seed(0))
-    assert torch.equal(rounded_slice(weight[5:], torch.bfloat16, 5), rounded(weight, torch.bfloat16)[5:])
+    assert torch.equal(rounded(weight[5:], torch.bfloat16, *corner), rounded(weight, torch.bfloat16)[5:])

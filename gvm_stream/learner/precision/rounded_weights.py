@@ -2,7 +2,7 @@
 
 It is rounded stochastically, once after each change of the master weights. During passes, the attributes of the modules
 are the copies, and their gradients are added to those of the master weights in float32. `parameters()` and
-`state_dict()` always give the master weights.
+`state_dict()` always give the master weights. Each rank of a sharded model has a copy of its own part.
 """
 
 from __future__ import annotations
@@ -14,28 +14,26 @@ from functools import partial
 import torch
 from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
+from torch.distributed.tensor import DTensor
 from transformers import PreTrainedModel
 
 from gvm_stream.dependencies.private_names import has_hooks
-from gvm_stream.learner.precision.mirrored_shards import mirror_for_good, mirrored_shards
+from gvm_stream.learner.precision.gathered_copies import gathered_copies
 from gvm_stream.models import switches
 from gvm_stream.models.adapters import has_adapter, iter_weights
 from gvm_stream.models.dtypes import has_16_bits
-from gvm_stream.models.stochastic_rounding import rounded
+from gvm_stream.models.stochastic_rounding import own_slice, rounded
 
 FUSED_DEVICES = ("cuda",)
 
 
 class RoundedWeights:
-    """There is no copy in float32, beside an adapter, which loses nothing by rounding, or of a sharded model."""
+    """There is no copy in float32, or beside an adapter, which loses nothing by rounding."""
 
     def __init__(self, model: PreTrainedModel, dtype: str) -> None:
         self._model, self._dtype = model, dtype
-        self._copies: dict[Tensor, nn.Parameter] = {}
+        self._copies = {master: _empty_copy(master, getattr(torch, dtype)) for master in _masters(model, dtype)}
         """Master weight -> its copy."""
-        for master in _unsharded_masters(model, dtype):
-            copy = self._copies[master] = nn.Parameter(master.new_empty(master.shape, dtype=getattr(torch, dtype)))
-            copy.register_post_accumulate_grad_hook(partial(_pass_gradient_on, master))  # type: ignore[no-untyped-call]
         self._places = [
             (module, name, master)
             for module in model.modules()
@@ -52,7 +50,8 @@ class RoundedWeights:
 
     def in_use(self) -> AbstractContextManager[None]:
         """Return the context for passes, in which the master weights must be neither changed nor saved."""
-        return mirrored_shards(self._model, self._dtype) if isinstance(self._model, FSDPModule) else self._in_modules()
+        self._update()
+        return gathered_copies(self._model, self._copies) if isinstance(self._model, FSDPModule) else self._in_modules()
 
     def by_name(self) -> dict[str, Tensor] | None:
         """Return what `distributed.weights_of` would, without rounding again; None if there is no copy. The tensors
@@ -68,7 +67,6 @@ class RoundedWeights:
 
     @contextmanager
     def _in_modules(self) -> Iterator[None]:
-        self._update()
         for module, name, master in self._places:  # torch looks for a parameter only if there is no such attribute
             vars(module)[name] = self._copies[master].requires_grad_(master.requires_grad)
         try:
@@ -80,7 +78,7 @@ class RoundedWeights:
     def _update(self) -> None:
         if self._is_current or not self._copies:
             return
-        addresses = [master.data_ptr() for master in self._copies if is_fused(master.device)]
+        addresses = [own_slice(master)[0].data_ptr() for master in self._copies if is_fused(master.device)]
         if not self._round or addresses != self._addresses:  # some optimisers replace the data of a parameter
             self._round, self._addresses = rounding([*self._copies], [*self._copies.values()]), addresses
         self._round()
@@ -89,10 +87,12 @@ class RoundedWeights:
 
 def round_for_good(frozen: PreTrainedModel, dtype: str) -> None:
     """Have a model that is never trained or saved compute as a trained one with the same master weights does."""
-    if isinstance(frozen, FSDPModule):
-        mirror_for_good(frozen, dtype)
-    for master in _unsharded_masters(frozen, dtype):
-        master.data = rounded(master.data, getattr(torch, dtype))
+    for master in _masters(frozen, dtype):
+        copy = rounded(master.detach(), getattr(torch, dtype))
+        if isinstance(master, DTensor):  # FSDP keeps its memory and its type
+            master.detach().copy_(copy)
+        else:
+            master.data = copy
 
 
 def rounding(masters: Sequence[Tensor], copies: Sequence[Tensor]) -> Callable[[], None]:
@@ -113,10 +113,21 @@ def is_fused(device: torch.device) -> bool:
     return device.type in FUSED_DEVICES and switches.FUSED_ROUNDING not in switches.turned_off
 
 
-def _unsharded_masters(model: PreTrainedModel, dtype: str) -> list[nn.Parameter]:
-    if not has_16_bits(dtype) or has_adapter(model) or isinstance(model, FSDPModule):
+def _masters(model: PreTrainedModel, dtype: str) -> list[Tensor]:
+    if not has_16_bits(dtype) or has_adapter(model):
         return []
     return [parameter for parameter in model.parameters() if parameter.dtype == torch.float32]
+
+
+def _empty_copy(master: Tensor, dtype: torch.dtype) -> Tensor:
+    copy = torch.empty_like(master.detach(), dtype=dtype, memory_format=torch.contiguous_format)
+    if isinstance(copy, DTensor):  # FSDP passes the gradient on
+        if own_slice(master)[0].is_pinned():  # as offloaded weights are, for quick transfers
+            copy.to_local().data = copy.to_local().pin_memory()
+        return copy
+    copy = nn.Parameter(copy)
+    copy.register_post_accumulate_grad_hook(partial(_pass_gradient_on, master))  # type: ignore[no-untyped-call]
+    return copy
 
 
 def _pass_gradient_on(master: Tensor, copy: Tensor) -> None:

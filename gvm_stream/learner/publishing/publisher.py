@@ -27,13 +27,13 @@ from gvm_stream.errors import ModelError, WeightsError
 from gvm_stream.learner.distributed.ranks import Ranks
 from gvm_stream.learner.distributed.sharding import SharedFeed, weights_of
 from gvm_stream.learner.lora import adapter_file, adapter_weights, in_place_of
-from gvm_stream.learner.precision.mirrored_shards import mirrored_shards
+from gvm_stream.learner.precision.gathered_copies import gathered_copies
 from gvm_stream.learner.publishing.canary_text import canary_text
 from gvm_stream.learner.publishing.gpu_buffer import GpuBuffer, may_share_gpu
 from gvm_stream.models.adapters import as_merged, has_adapter, iter_weights, whole
 from gvm_stream.models.dtypes import has_16_bits, overflow_advice
 from gvm_stream.models.loading import compute_device, skeleton
-from gvm_stream.models.precision import dithered, dtype_name, fast_products
+from gvm_stream.models.precision import dithered, fast_products
 from gvm_stream.models.vision.hooks import layout_argument, vision_of
 from gvm_stream.stream.protocol.messages import Canary, Published, TrainGroup, WeightsInfo
 from gvm_stream.stream.sizing.weights_folder import file_system
@@ -246,9 +246,7 @@ def canary_of(
     (`distributed.weights_of`), or None if the model has them in that type itself. Unless `merged`, its adapter
     is computed beside the frozen weights. Its tokens begin with `text`. All ranks must take part."""
     tokens = _tokens(model, text)
-    dtype = next(filter(has_16_bits, (dtype_name(one.dtype) for one in (weights or {}).values())), "float32")
-    with mirrored_shards(model, dtype) if isinstance(model, FSDPModule) else nullcontext():
-        logprobs = canary_logprobs(partial(_forward, model, weights, merged), tokens.to(compute_device(model))).cpu()
+    logprobs = canary_logprobs(partial(_forward, model, weights, merged), tokens.to(compute_device(model))).cpu()
     return Canary(tokens=tokens.numpy().astype("<i4").tobytes(), logprobs=logprobs.numpy().tobytes(), rounding=rounding)
 
 
@@ -278,13 +276,13 @@ def _tokens(model: PreTrainedModel, text: Sequence[int]) -> Tensor:
 
 
 def _forward(model: PreTrainedModel, weights: dict[str, Tensor] | None, merged: bool, **inputs: Any) -> object:  # noqa: ANN401
-    """Compute as an engine does. A sharded model takes its own weights in the type of its mixed precision, which gives
-    the same result within `mirrored_shards`."""
+    """Compute as an engine does."""
     inputs |= layout_argument(model, inputs["input_ids"])
     with torch.compiler.set_stance("force_eager"):  # other weights would be compiled again
         if weights is not None and not isinstance(model, FSDPModule):
             return functional_call(model, in_place_of(model, weights) if has_adapter(model) else weights, (), inputs)
-        with as_merged(model) if merged else nullcontext():
+        copies = {master: weights[name] for name, master in model.named_parameters()} if weights else {}
+        with as_merged(model) if merged else nullcontext(), gathered_copies(model, copies):
             output = model(**inputs)
     if isinstance(model, FSDPModule):
         model.reshard()  # because no backward pass follows

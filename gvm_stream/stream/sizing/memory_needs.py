@@ -225,8 +225,8 @@ def learner_memory(config: Config, shape: Shape, ranks: int = 1, *, reduce_once:
     state = resting + 4 * trained * (1 if sharded and reduce_once else share)
 
     tokens = max(learner.micro_batch_tokens, config.sampling.max_tokens + config.data.max_prompt_tokens)
-    copied = size == 2 and not sharded and not lora  # passes use a rounded copy of the float32 weights
-    state += copied * size * shape.parameters
+    copy = _rounded_bytes(config, shape)
+    state += share * copy
     per_layer = layer_bytes(shape, low=size == 2) - (0 if size == 4 else 10 * shape.hidden)
     converted = size == 2 and lora and not sharded  # inputs of the adapter go to float32 and back, each on its own
     per_layer += converted * 6 * shape.hidden
@@ -247,7 +247,7 @@ def learner_memory(config: Config, shape: Shape, ranks: int = 1, *, reduce_once:
     logits = min(chunk, size * tokens * shape.vocabulary)
     of_head = 0 if lora else (4 + size) * head
     at_head = LearnerMemory(state + of_head, kept + tokens * shape.hidden * (4 + 4 * size), logits)
-    of_layer = layer * (2 * size + (0 if lora else size + 8) if sharded else 2 * copied)
+    of_layer = layer * (2 * size + (0 if lora else size + 8) if sharded else 2 * bool(copy))
     waiting = 0 if lora else size * head * (sharded or shape.tied)
     gradients = 2 * size * shape.intermediate + 2 * size * shape.hidden
     gradients = max(gradients, of_their_gradients)
@@ -255,9 +255,8 @@ def learner_memory(config: Config, shape: Shape, ranks: int = 1, *, reduce_once:
     working = again + gradients + converted * (2 * shape.intermediate + 4 * shape.hidden)
     in_layer = LearnerMemory(state + of_layer + waiting + unpacked, kept + tokens * working, 0)
     in_encoder = LearnerMemory(state, encoding_bytes(config, shape, config.data.max_prompt_tokens), 0)
-    in_float32 = (
-        size == 2 and not copied and measures_in_float32(config)
-    )  # the lm_head is copied for the KL of an update
+    # The lm_head is copied for the KL of an update, unless its master weights are at hand.
+    in_float32 = size == 2 and (sharded or lora) and measures_in_float32(config)
     measuring = LearnerMemory(state + 4 * head * in_float32, tokens * 4 * shape.hidden, logits)
     at_end = LearnerMemory(state + (4 + size) * outside * (sharded and not lora), 0, 0)
 
@@ -268,9 +267,14 @@ def learner_memory(config: Config, shape: Shape, ranks: int = 1, *, reduce_once:
         merging = (20 if config.stream.weights_address else 8) * shape.hidden * shape.intermediate
         publishing = resting + max(gathered, merging + gathered / 2)
     else:
-        publishing = resting + share * 2 * shape.parameters * (size == 2) + gathered
+        publishing = resting + share * copy + gathered
     sender = (CONTEXT_BYTES + NCCL_BYTES + 2 * size * head) * bool(config.stream.nccl_address)
     return max(at_head, in_layer, at_end, in_encoder, measuring, key=sum)._replace(publishing=publishing, sender=sender)
+
+
+def _rounded_bytes(config: Config, shape: Shape) -> int:
+    """Return the size of the 16-bit copy of the float32 weights, with which passes compute, on all ranks together."""
+    return 2 * shape.parameters * (DTYPE_BYTES[config.model.dtype] == 2 and not config.learner.lora_rank)
 
 
 def _recomputed_layers(config: Config, shape: Shape, tokens: int) -> int:
@@ -316,7 +320,7 @@ def main_memory_bytes(config: Config, shape: Shape, ranks: int, producers: int) 
     held = 8 * shape.vocabulary * shape.hidden * (not learner.lora_rank)  # the two largest tensors of a checkpoint
     if learner.offload_state:
         unpinned = state_bytes(config, shape) - 4 * trained  # the optimiser's
-        pinned = _resting_bytes(config, shape) + 4 * trained - unpinned
+        pinned = _resting_bytes(config, shape) + 4 * trained + _rounded_bytes(config, shape) - unpinned
         held = unpinned + round(_pinning_factor(shape, ranks) * pinned)
     if learner.offload_activations:
         held += 2 * 4 * ranks * max(learner.micro_batch_tokens, config.max_length) * shape.layers * shape.hidden

@@ -7,6 +7,7 @@ import os
 import signal
 import sys
 from functools import cache, partial
+from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -18,6 +19,7 @@ import pytest
 import torch
 import trio
 from safetensors.torch import save
+from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 from transformers import PreTrainedModel
 
@@ -27,6 +29,7 @@ from gvm_stream.learner.checkpoints.save_and_load import Saver, complete_checkpo
 from gvm_stream.learner.distributed.ranks import Ranks, join_ranks
 from gvm_stream.learner.distributed.sharding import _Collective, gather_weights, shard, weights_of
 from gvm_stream.learner.model import load_model
+from gvm_stream.learner.precision.rounded_weights import RoundedWeights
 from gvm_stream.learner.publishing.publisher import KEEP, Publisher, canary_of
 from gvm_stream.learner.trainer import Trainer
 from gvm_stream.models.loading import skeleton
@@ -35,6 +38,7 @@ from gvm_stream.stream.weights.causal_lm import checkpoint_names
 from tests.support import forks
 from tests.support.families import save_family
 from tests.support.gate import Gate
+from tests.support.interpreter import interpret_triton
 from tests.support.kl_reference import ESTIMATORS, steps_with_reference
 from tests.support.measured_variance import exact_pairs, measured_pairs
 from tests.support.plain import plain_settings
@@ -214,11 +218,28 @@ def published_in_place(ranks: Ranks) -> dict[str, tuple[bool, int]]:
     return found
 
 
-def rounded_weights(ranks: Ranks) -> dict[str, torch.Tensor]:
+def with_odd_weights() -> PreTrainedModel:
     model = make_model("experts")
     for shape in ((1, 30), (5, 30), (33,)):  # the second rank has no rows, or fewer
         model.register_parameter(f"odd{shape[0]}", torch.nn.Parameter(torch.randn(shape)))
-    return gather_weights(weights_of(shard(model, ranks, "cpu", "bfloat16"), "bfloat16"), ranks)
+    return model
+
+
+def rounded_weights(ranks: Ranks) -> dict[str, torch.Tensor]:
+    return gather_weights(weights_of(shard(with_odd_weights(), ranks, "cpu", "bfloat16"), "bfloat16"), ranks)
+
+
+def in_passes(ranks: Ranks) -> dict[str, torch.Tensor]:
+    """The weights with which passes compute, rounded by the kernel for GPUs."""
+    model = shard(with_odd_weights(), ranks, "cpu", "bfloat16")
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        interpret_triton(monkeypatch)
+        monkeypatch.setattr("gvm_stream.learner.precision.rounded_weights.FUSED_DEVICES", ("cpu",))
+        with RoundedWeights(model, "bfloat16").in_use():
+            for module in model.modules():
+                if isinstance(module, FSDPModule):
+                    module.unshard()
+    return {name: one.detach().clone() for name, one in model.named_parameters()}
 
 
 def as_a_rank(task: str, folder: Path) -> None:
@@ -248,6 +269,8 @@ def as_a_rank(task: str, folder: Path) -> None:
         torch.save(variances, folder / f"variances-{ranks.rank}.pt")
         torch.save(published_in_place(ranks), folder / f"in-place-{ranks.rank}.pt")
         torch.save(rounded_weights(ranks), folder / f"rounded-{ranks.rank}.pt")
+        if find_spec("triton"):
+            torch.save(in_passes(ranks), folder / f"in-passes-{ranks.rank}.pt")
         for estimator in ESTIMATORS:
             weights = steps_with_reference(ranks, folder / "start", estimator)
             if ranks.first:
@@ -279,6 +302,12 @@ def test_two_ranks_write_the_bytes_of_safetensors_to_shared_memory_without_gathe
 
 def test_two_ranks_round_their_weights_as_one_does(two_ranks: Path) -> None:
     torch.testing.assert_close(torch.load(two_ranks / "rounded-0.pt"), rounded_weights(Ranks()), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("rank", [0, 1])
+def test_the_passes_of_two_ranks_have_the_published_weights_bit_for_bit(two_ranks: Path, rank: int) -> None:
+    pytest.importorskip("triton")
+    torch.testing.assert_close(torch.load(two_ranks / f"in-passes-{rank}.pt"), rounded_weights(Ranks()), rtol=0, atol=0)
 
 
 def test_two_ranks_measure_the_learning_rate_of_one(two_ranks: Path) -> None:

@@ -7,43 +7,31 @@ import torch
 from msgspec.structs import replace
 
 from gvm_stream.config import LearnerSection
-from gvm_stream.learner.distributed.sharding import weights_of
+from gvm_stream.learner.distributed.ranks import join_ranks
+from gvm_stream.learner.distributed.sharding import shard, weights_of
 from gvm_stream.learner.precision import rounded_weights
-from gvm_stream.learner.precision.mirrored_shards import mirrored_shards
 from gvm_stream.learner.precision.rounded_weights import RoundedWeights
 from gvm_stream.learner.trainer import Trainer
-from gvm_stream.models.stochastic_rounding import DROPPED_BITS, rounded
+from gvm_stream.models.stochastic_rounding import rounded
 from tests.support.devices import DEVICES
 from tests.support.interpreter import interpret_triton
 from tests.support.plain import plain_settings
 from tests.support.training import first_gradient, good_and_bad, make_config, make_model, train
 
 
-@pytest.mark.parametrize("dtype", ["bfloat16", "float16"])
-def test_casts_of_shards_give_the_published_weights_and_the_masters_come_back_even_after_an_error(monkeypatch, dtype):
-    """A weight in the very middle between two numbers, or a subnormal one, may be cast to the other."""
-    low = getattr(torch, dtype)
-    half = 1 << DROPPED_BITS[low] - 1
-    monkeypatch.setattr("gvm_stream.learner.precision.mirrored_shards.BLOCK", 50)
-    model = make_model()
-    for name, odd in {"scalar": torch.tensor(0.3), "zeros": torch.zeros(5), "turned": torch.randn(7, 3, 9).mT}.items():
-        model.register_parameter(name, torch.nn.Parameter(odd))
-    masters, published = {name: one.clone() for name, one in weights_of(model).items()}, weights_of(model, dtype)
-    assert not torch.equal(published["turned"], masters["turned"].to(low))
-    with suppress(torch.OutOfMemoryError), mirrored_shards(model, dtype):
-        for name, one in model.named_parameters():
-            wrong = masters[name][one.to(low) != published[name]]
-            assert ((wrong.view(torch.int32) % (2 * half) == half) | (wrong.abs() < torch.finfo(low).tiny)).all()
-        raise torch.OutOfMemoryError
-    assert all(torch.equal(one, masters[name]) for name, one in model.named_parameters())
+@pytest.fixture(params=["whole", "offloaded"])
+def learner(request):
+    """Return a function that makes the trainer of a model in bfloat16. Offloading shards a model on one rank."""
+    with join_ranks("cpu", sharded=request.param == "offloaded") as ranks:
+        yield lambda config, model: Trainer(config, shard(model, ranks, "cpu", "bfloat16", offload=True), ranks)
 
 
-def test_the_gradient_is_that_of_the_published_weights():
+def test_the_gradient_is_that_of_the_published_weights(learner):
     def gradient(values):
         model = make_model()
         groups = good_and_bad(model)
         model.load_state_dict(values(model), strict=False)
-        train(trainer := Trainer(make_config(plain_settings(LearnerSection, lr=1e-6), dtype="bfloat16"), model), groups)
+        train(trainer := learner(make_config(plain_settings(LearnerSection, lr=1e-6), dtype="bfloat16"), model), groups)
         return first_gradient(trainer)
 
     of_masters = gradient(lambda model: {name: one.clone() for name, one in weights_of(model).items()})
@@ -79,14 +67,15 @@ def test_modules_have_the_copy_only_during_passes_also_after_an_error():
     assert all(model.get_parameter(name) is master for name, master in model.named_parameters())
 
 
-def test_weights_are_rounded_once_for_each_optimiser_step_and_published_as_they_are(monkeypatch):
+def test_weights_are_rounded_once_for_each_optimiser_step_and_published_as_they_are(monkeypatch, learner):
     model, calls = make_model(), []
     monkeypatch.setattr(rounded_weights, "rounded", lambda *given: calls.append(0) or rounded(*given))
-    trainer = Trainer(
+    batches = [good_and_bad(model, 0), good_and_bad(model, 1)]
+    trainer = learner(
         make_config(plain_settings(LearnerSection, lr=1e-3, mini_batches=2, average=0.5), dtype="bfloat16"), model
     )
     for _ in range(2):
-        train(trainer, good_and_bad(model, 0), good_and_bad(model, 1))
+        train(trainer, *batches)
         torch.testing.assert_close(trainer.rounded_weights(), weights_of(model, "bfloat16"), atol=0, rtol=0)
     assert len(calls) == (1 + trainer.trained_steps) * len([*model.parameters()]) == 5 * len([*model.parameters()])
     with trainer.averaged():
@@ -94,8 +83,9 @@ def test_weights_are_rounded_once_for_each_optimiser_step_and_published_as_they_
     torch.testing.assert_close(trainer.rounded_weights(), weights_of(model, "bfloat16"), atol=0, rtol=0)
 
 
-def test_a_reference_with_the_same_float32_weights_has_no_divergence(tmp_path):
+def test_a_reference_with_the_same_float32_weights_has_no_divergence(tmp_path, learner):
     (model := make_model()).save_pretrained(tmp_path)
     config = make_config(plain_settings(LearnerSection, kl_coefficient=0.1), dtype="bfloat16")
     config = replace(config, model=replace(config.model, path=str(tmp_path)))
-    assert train(Trainer(config, model), good_and_bad(model)).stats.kl == 0
+    groups = good_and_bad(model)
+    assert train(learner(config, model), groups).stats.kl == 0

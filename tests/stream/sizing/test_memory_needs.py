@@ -69,7 +69,7 @@ def test_what_is_offloaded_leaves_the_device():
         for overrides in ([], ["learner.offload_activations=true"], ["learner.offload_state=true"])
     )
     assert plain.activations - activations.activations == 28 * 16_384 * 3584 * 2
-    assert plain.state - state.state == (16 + 4) * QWEN_7B.parameters / 2  # with the reference of the KL term
+    assert plain.state - state.state == (16 + 2 + 4) * QWEN_7B.parameters / 2  # with the rounded copy and a reference
 
 
 @pytest.mark.parametrize("lora_rank", [0, 16])
