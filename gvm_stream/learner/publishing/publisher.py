@@ -281,7 +281,9 @@ def _forward(model: PreTrainedModel, weights: dict[str, Tensor] | None, merged: 
     with torch.compiler.set_stance("force_eager"):  # other weights would be compiled again
         if weights is not None and not isinstance(model, FSDPModule):
             return functional_call(model, in_place_of(model, weights) if has_adapter(model) else weights, (), inputs)
-        copies = {master: weights[name] for name, master in model.named_parameters()} if weights else {}
+        copies: dict[Tensor, Tensor] = {}
+        if weights:
+            copies = {master: weights[name] for name, master in model.named_parameters()}
         with as_merged(model) if merged else nullcontext(), gathered_copies(model, copies):
             output = model(**inputs)
     if isinstance(model, FSDPModule):
