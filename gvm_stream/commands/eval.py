@@ -180,7 +180,9 @@ def _evaluate(
             f"{config.eval_sampling.max_tokens}; these are too few, or the model does not write its end token "
             f"({ends}){lost_rewards(config.verifier.overlong.mode)}\n"
         )
-    return msgspec.json.encode(result).decode() if as_json else _in_words(found, result, guessed=guessed)
+    if as_json:
+        return msgspec.json.encode(result).decode()
+    return _in_words(found, result, config.eval_sampling.temperature, guessed=guessed)
 
 
 def _end_of_run(config: Config, folder: Path | None) -> VerifyItem:
@@ -220,7 +222,7 @@ def _scored(
     return completions, verdicts
 
 
-def _in_words(found: EvalRound, result: dict[str, Any], *, guessed: bool) -> str:
+def _in_words(found: EvalRound, result: dict[str, Any], temperature: float, *, guessed: bool) -> str:
     measure = choose_measure([(found.accuracy, found.reward)], guessed=True) if guessed else "accuracy"
 
     def score(part: EvalRound) -> str:
@@ -234,10 +236,11 @@ def _in_words(found: EvalRound, result: dict[str, Any], *, guessed: bool) -> str
         parts = "".join(f", {plain(name)} {mean:.3f}" for name, mean in found.parts.means().items())
         sets += f"\nmean reward {found.reward:.3f}{parts}"
     sets += "".join(f"\n{plain(entry['text'])}" for entry in result["left_out"])
+    decoding = f"sampled at eval.temperature = {temperature:g}" if temperature else "greedy"
     return (
         f"held-out {measure} {score(found)} of {result['model']}: "
         f"{result['prompts']} prompts, {len(found.rewards)} scored samples, {result['unscorable']} unscorable, "
-        f"{result['truncated']} truncated, {result['mean_tokens']:.1f} tokens on average{sets}"
+        f"{result['truncated']} truncated, {result['mean_tokens']:.1f} tokens on average, {decoding}{sets}"
     )
 
 

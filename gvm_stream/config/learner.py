@@ -179,7 +179,8 @@ class LearnerSection(msgspec.Struct, frozen=True, dict=True, kw_only=True, forbi
     offload_activations: bool = False
     """Keep the inputs of the layers in main memory. It needs gradient_checkpointing."""
     offload_state: bool = False
-    """Keep weights, gradients and the optimiser in main memory, and make its steps on the CPU."""
+    """Keep weights, gradients and the optimiser in main memory, and make its steps on the CPU. It has no effect on a
+    learner without a GPU."""
     ranks: Annotated[int, Meta(ge=0, le=64)] = 0
     """Number of processes of the learner on its machine, one for each GPU. 0: what torchrun has started, or as many
     GPUs as it needs; under `gvm-stream run` also those that no producer has."""

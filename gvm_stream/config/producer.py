@@ -21,9 +21,10 @@ class ProducerSection(Section, frozen=True, dict=True, kw_only=True, forbid_unkn
     environment variable VLLM_API_KEY of the producer must hold the key."""
     weights: Literal["file", "nccl", "adapter"] = "file"
     """How weights reach the engine. `file`: from the learner's file, which is memory-mapped if the producer sees it and
-    fetched over ZeroMQ otherwise. `nccl`: by vLLM's NCCL transfer from the learner's GPU, at `stream.nccl_address`.
-    `adapter`: as `file`, but the file has only the LoRA adapter, which the engine loads beside its base model. The file
-    of a quantised model is always the adapter."""
+    fetched over ZeroMQ otherwise. An engine on the learner's GPU takes most versions from that GPU's memory instead.
+    `nccl`: by vLLM's NCCL transfer from the learner's GPU, at `stream.nccl_address`. `adapter`: always from a file,
+    which has only the LoRA adapter, and which the engine loads beside its base model. The file of a quantised model is
+    always the adapter."""
     weights_cache: str = ""
     """Folder in which the producers of a host share the weights that they fetch from `stream.weights_address`; it needs
     room for three versions. It also holds the base model that they quantise. Empty: the folder for temporary files."""

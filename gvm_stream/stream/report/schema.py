@@ -418,7 +418,7 @@ class TimeReport(TypedDict):
     """Seconds of the run, by [what held it up](operating.md#where-the-time-goes). They add up to its `seconds`."""
 
     start: float
-    """Until the learner and an engine have their weights, also after a resume."""
+    """From the prepared prompts until the learner and an engine have their weights, also after a resume."""
     evaluations: float
     """The learner has no batch, and an evaluation runs."""
     sampling: float

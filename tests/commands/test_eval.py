@@ -1,4 +1,4 @@
-"""`gvm-stream eval` with responses that do not end by themselves, and with more held-out rows than it evaluates."""
+"""What `gvm-stream eval` says of its decoding, of truncated responses, and of the rows that it leaves out."""
 
 from __future__ import annotations
 
@@ -34,3 +34,10 @@ def test_a_stored_run_is_evaluated_on_its_own_rows_and_the_rest_is_counted(tmp_p
     assert "a fixed random sample of 2 of 400" in evaluate(config, None, as_json=False, source=tmp_path)
     save_prompt_set(PromptSet(train=(), heldout=(), bad_rows=(), end_tokens=()), tmp_path / "prompts.msgpack")
     assert "the first 2 of 400" in evaluate(config, None, as_json=False, source=tmp_path)
+
+
+@pytest.mark.usefixtures("quick_start")
+@pytest.mark.parametrize(("temperature", "said"), [(0, ", greedy"), (0.5, ", sampled at eval.temperature = 0.5")])
+def test_the_result_says_how_the_responses_were_decoded(temperature: float, said: str) -> None:
+    keys = ["eval.prompts=2", "eval.samples=1", "sampling.max_tokens=3", f"eval.temperature={temperature}"]
+    assert evaluate(load_config(EXAMPLE, keys), None, as_json=False).splitlines()[0].endswith(said)
