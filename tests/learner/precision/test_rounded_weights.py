@@ -1,5 +1,7 @@
 """The learner's passes in 16 bits have the weights that engines get."""
 
+import subprocess
+import sys
 from contextlib import suppress
 
 import pytest
@@ -55,6 +57,27 @@ def test_the_fused_kernel_rounds_like_plain_torch_bit_for_bit(monkeypatch, devic
     torch.testing.assert_close(
         copies, [rounded(one.cpu(), dtype).to(device) for one in masters], atol=0, rtol=0, equal_nan=True
     )
+
+
+COMPILE = """
+import triton
+from triton.backends.compiler import GPUTarget
+
+from gvm_stream.models.fused_rounding import WARPS, rounding_kernel
+
+for capability, like in ((75, "*fp16"), (90, "*bf16")):
+    types = dict(zip(rounding_kernel.arg_names, ["*i64", "*i32", "*i32", "*i32", like, "i32", "i32"], strict=True))
+    source = triton.compiler.ASTSource(rounding_kernel, types)
+    print(len(triton.compile(source, GPUTarget("cuda", capability, 32), {"num_warps": WARPS}).asm["cubin"]))
+"""
+
+
+def test_the_fused_kernel_compiles_for_an_old_and_a_new_card(tmp_path, monkeypatch):
+    """In a new Python, because the interpreter changes Triton's language."""
+    pytest.importorskip("triton")
+    monkeypatch.setenv("TRITON_CACHE_DIR", str(tmp_path))
+    sizes = subprocess.check_output([sys.executable, "-c", COMPILE], text=True).split()
+    assert [int(size) > 0 for size in sizes] == [True, True]
 
 
 def test_modules_have_the_copy_only_during_passes_also_after_an_error():
